@@ -1,5 +1,5 @@
-//! The top layer turns a command line into a process. For a node it opens the data, binds the ports, starts the
-//! background tasks and serves. It stops them in reverse order.
+//! The top layer turns a command line into a process. For a node it opens the data, binds the
+//! ports, starts the background tasks and serves. It stops them in reverse order.
 
 use std::ffi::OsString;
 use std::io;
@@ -53,11 +53,12 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// How long shutdown waits for the stop event and for the counts of crashes, so that a hung disk cannot block it.
+/// How long shutdown waits for the stop event and for the counts of crashes, so that a hung disk
+/// cannot block it.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a stopping worker process waits for its blocking threads. The store is closed by then. A remaining thread
-/// is waiting for a mail relay or a vendor's server, which may take an hour.
+/// How long a stopping worker process waits for its blocking threads. The store is closed by then.
+/// A remaining thread is waiting for a mail relay or a vendor's server, which may take an hour.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
@@ -155,8 +156,8 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
     })
 }
 
-/// Prints why the start is refused, then reports it to other nodes. Printing comes first because somebody may be
-/// waiting at the terminal.
+/// Prints why the start is refused, then reports it to other nodes. Printing comes first because
+/// somebody may be waiting at the terminal.
 fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
     output::error(&message);
@@ -179,14 +180,15 @@ fn parent_pid_from_env(name: &str) -> Option<u32> {
     std::env::var(name).ok().and_then(|pid| pid.parse().ok())
 }
 
-/// Runs this process in the role that its environment selects: preflight check, crash sender, rescue console, worker,
-/// supervisor or launcher.
+/// Runs this process in the role that its environment selects: preflight check, crash sender,
+/// rescue console, worker, supervisor or launcher.
 fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
     let config = run_args.load_to_write()?;
     let logs = Logs::new();
     logs.listen(config.log());
 
-    // Check this before any step that only a node takes, because a preflight process inherits a node's environment.
+    // Check this before any step that only a node takes, because a preflight process inherits a
+    // node's environment.
     if std::env::var_os(machine::PREFLIGHT).is_some() {
         return preflight::run(&config);
     }
@@ -339,8 +341,9 @@ pub fn route_sets() -> Vec<RouteSet> {
     vec![routes::route_set(), console::route_set()]
 }
 
-/// The join token from the arguments, or else from the file that the installer leaves in the data directory. A member
-/// needs no token, so the file may be gone when the supervisor restarts a worker process.
+/// The join token from the arguments, or else from the file that the installer leaves in the data
+/// directory. A member needs no token, so the file may be gone when the supervisor restarts a
+/// worker process.
 fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let token_file = config.data().join(JOIN_FILE);
     let run_args = match &run_args.join {
@@ -361,8 +364,8 @@ fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinTok
     }
 }
 
-/// `None` if the node was stopped during its join. A join waits for the cluster without limit, and the next start
-/// continues it.
+/// `None` if the node was stopped during its join. A join waits for the cluster without limit, and
+/// the next start continues it.
 async fn open_node(
     options: NodeOptions,
     stop: &mut StopSignals,
@@ -383,8 +386,8 @@ async fn open_node(
     }
 }
 
-/// Explains why the node could not open, and what to do. `is_torn` means that the data directory was copied while its
-/// node ran.
+/// Explains why the node could not open, and what to do. `is_torn` means that the data directory
+/// was copied while its node ran.
 fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
     let exit = error.exit();
     let is_damaged = exit == Exit::BadData && !error.is_of_a_copy();
@@ -424,7 +427,8 @@ async fn serve(
     pulse::begin()
         .and_then(|()| heartbeat::start())
         .map_err(|error| Failure::io("starting a thread", &error))?;
-    // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
+    // Listen before anything is opened, so that a signal during a long replay causes a clean stop
+    // after it.
     let mut signals = Signals::listen()?;
 
     let options = node_options(run_args, config)?;

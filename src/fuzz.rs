@@ -1,5 +1,6 @@
-//! What reads bytes from outside or from disk, as functions of bytes alone: for the fuzzers in `tests/fuzz` and for the
-//! replay of their seeds in `tests/it/system/corpus.rs`. Each panics where something does not hold.
+//! What reads bytes from outside or from disk, as functions of bytes alone: for the fuzzers in
+//! `tests/fuzz` and for the replay of their seeds in `tests/it/system/corpus.rs`. Each panics where
+//! something does not hold.
 
 pub mod apps;
 
@@ -74,7 +75,8 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("simple_request", simple_request),
 ];
 
-/// Records, objects and contexts. A body that decodes encodes to something that decodes to the same.
+/// Records, objects and contexts. A body that decodes encodes to something that decodes to the
+/// same.
 pub fn codecs(bytes: &[u8]) {
     let _row = ringfort_proto::files::Row::decode(bytes);
     let _decoded = object_record::decode(bytes);
@@ -113,8 +115,9 @@ pub fn config(bytes: &[u8]) {
     }
 }
 
-/// Control commands, each behind its length in two bytes, applied to the state of a cluster that has just begun. What is
-/// refused changes nothing, and the state is read from a snapshot as it was.
+/// Control commands, each behind its length in two bytes, applied to the state of a cluster that
+/// has just begun. What is refused changes nothing, and the state is read from a snapshot as it
+/// was.
 pub fn control_command(bytes: &[u8]) {
     const CONTEXT: &[u8] = b"fuzz";
     let birth = ClusterIdentity {
@@ -160,8 +163,9 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Messages between memberships, each behind its length in two bytes: its first byte says from whom and how much later, the
-/// rest is what is behind a good head. No more is sent than is due, and the clock goes on.
+/// Messages between memberships, each behind its length in two bytes: its first byte says from whom
+/// and how much later, the rest is what is behind a good head. No more is sent than is due, and the
+/// clock goes on.
 pub fn member_message(bytes: &[u8]) {
     let setup = Setup {
         cluster: ClusterId(0),
@@ -195,8 +199,9 @@ pub fn member_message(bytes: &[u8]) {
     }
 }
 
-/// What nodes say on the control lane, and what the control journal and its snapshot hold. What decodes encodes to
-/// something that decodes to the same, and what it names is looked at before the library is told.
+/// What nodes say on the control lane, and what the control journal and its snapshot hold. What
+/// decodes encodes to something that decodes to the same, and what it names is looked at before the
+/// library is told.
 pub fn control(bytes: &[u8]) {
     assert!(
         RequestFrame::unseal(bytes).is_none() || ResponseFrame::unseal(bytes).is_none(),
@@ -248,7 +253,8 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Each line as a write to one record, and as a JSON pointer into it. A record stays JSON that a `PUT` gives back unchanged.
+/// Each line as a write to one record, and as a JSON pointer into it. A record stays JSON that a
+/// `PUT` gives back unchanged.
 pub fn records(bytes: &[u8]) {
     let mut record: Option<String> = None;
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -343,15 +349,16 @@ pub fn routes(bytes: &[u8]) {
         .map(|(_, rule)| rule.target(&sent));
 }
 
-/// What comes on a connection: a simple request is taken from its front, and anything else stays for the HTTP library.
+/// What comes on a connection: a simple request is taken from its front, and anything else stays
+/// for the HTTP library.
 pub fn simple_request(bytes: &[u8]) {
     let mut came = bytes.into();
     let is_taken = simple::take(&mut came).is_some();
     assert!(bytes.ends_with(&came) && is_taken == (came.len() < bytes.len()));
 }
 
-/// Frames between nodes, from a stranger and from a peer: the same whether they come at once or one by one, each as it was
-/// written, and never more memory than bytes that came.
+/// Frames between nodes, from a stranger and from a peer: the same whether they come at once or one
+/// by one, each as it was written, and never more memory than bytes that came.
 pub fn frame(bytes: &[u8]) {
     for trusted in [false, true] {
         let read = |step: usize| {
@@ -390,7 +397,8 @@ pub fn frame(bytes: &[u8]) {
     let _words = (Hello::decode(bytes), Refusal::decode(bytes));
 }
 
-/// HTTP/1 bytes: spoilt at the same place whether they come at once or one by one, and at most once.
+/// HTTP/1 bytes: spoilt at the same place whether they come at once or one by one, and at most
+/// once.
 pub fn framing(bytes: &[u8]) {
     let mut whole = bytes.to_vec();
     let mut single = bytes.to_vec();
@@ -422,7 +430,8 @@ pub fn import_ndjson(bytes: &[u8]) {
     import::read_all(bytes, Format::Ndjson, None);
 }
 
-/// A journal: groups that were written, and then some bytes of them changed. What is read is what was written or nothing.
+/// A journal: groups that were written, and then some bytes of them changed. What is read is what
+/// was written or nothing.
 pub fn journal(bytes: &[u8]) {
     const TAG: u64 = 0x7269_6e67;
     let _decoded = format::decode_group(TAG, bytes);

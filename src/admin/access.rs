@@ -1,6 +1,6 @@
-//! Access control identifies callers and manages tokens and users. An API token has 256 random bits and is stored as
-//! its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope` alone decides what a scope allows.
-//! [`crate::access::session`] signs people in.
+//! Access control identifies callers and manages tokens and users. An API token has 256 random bits
+//! and is stored as its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope`
+//! alone decides what a scope allows. [`crate::access::session`] signs people in.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -98,7 +98,8 @@ impl Access {
     pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.control.state();
-        // No constant-time comparison is needed: timing can reveal only the hash of 256 random bits, not the secret.
+        // No constant-time comparison is needed: timing can reveal only the hash of 256 random
+        // bits, not the secret.
         let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
         match token.expires_ms {
             Some(expires) if WallTime::now().as_millis() >= expires => Err(BadToken::Expired),
@@ -125,8 +126,8 @@ impl Access {
         }
     }
 
-    /// Creates a token and returns its number and its secret, which is not stored. Refuses a name of only digits, which
-    /// could be mistaken for another token's number.
+    /// Creates a token and returns its number and its secret, which is not stored. Refuses a name
+    /// of only digits, which could be mistaken for another token's number.
     pub async fn add_token(
         &self,
         caller: &Caller,

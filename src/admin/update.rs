@@ -1,5 +1,6 @@
-//! The update service accepts release files and the orders of operators. [`machine`] does this machine's part of a
-//! rollout. `proto::control::update` holds the state that the cluster agreed on.
+//! The update service accepts release files and the orders of operators. [`machine`] does this
+//! machine's part of a rollout. `proto::control::update` holds the state that the cluster agreed
+//! on.
 
 use std::fs::File;
 use std::io::Write;
@@ -124,7 +125,8 @@ impl Updates {
         }
     }
 
-    /// Receives a signed release and offers it to all machines. The rollout starts at once unless `waits` is set.
+    /// Receives a signed release and offers it to all machines. The rollout starts at once unless
+    /// `waits` is set.
     pub async fn offer_release(
         &self,
         caller: &Caller,
@@ -142,7 +144,8 @@ impl Updates {
         self.begin(caller, preview).await
     }
 
-    /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already runs it.
+    /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already
+    /// runs it.
     pub async fn fetch_release(
         self: &Arc<Self>,
         caller: &Caller,
@@ -370,8 +373,9 @@ impl Updates {
         Ok(Preview { release, file })
     }
 
-    /// Verifies the received file and moves it into its slot. Returns the release, or a message for the operator as the
-    /// inner error. `offered` describes the file if the cluster has yet to accept it.
+    /// Verifies the received file and moves it into its slot. Returns the release, or a message for
+    /// the operator as the inner error. `offered` describes the file if the cluster has yet to
+    /// accept it.
     async fn unpack(
         &self,
         expected: Option<String>,

@@ -1,5 +1,5 @@
-//! Manages credentials: `/v1/tokens`, `/v1/users`, `/v1/sign-in-links`, and `/v1/claim-code`, which returns the code
-//! needed to create the first user.
+//! Manages credentials: `/v1/tokens`, `/v1/users`, `/v1/sign-in-links`, and `/v1/claim-code`, which
+//! returns the code needed to create the first user.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ use ringfort_runtime::error::NodeError;
 const TOKEN_PARAM: Param = Param::from_pattern("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
 
-/// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or
-/// `sink:NAME`.
+/// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`,
+/// `document:NAME` or `sink:NAME`.
 const TOKEN_AREA_PATTERN: &str =
     "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
@@ -301,8 +301,9 @@ pub async fn list_users(State(node): State<Node>) -> Json<Users> {
     })
 }
 
-/// `PUT /v1/users/{name}`. If `password` is omitted, the current one is kept, and a new user can sign in only with
-/// links. If `scopes` is omitted, the current ones are kept, so the user must exist.
+/// `PUT /v1/users/{name}`. If `password` is omitted, the current one is kept, and a new user can
+/// sign in only with links. If `scopes` is omitted, the current ones are kept, so the user must
+/// exist.
 pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -364,7 +365,8 @@ pub async fn remove_user(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /v1/users/me/password`. The caller must have a session; the response sets the cookie of a new one.
+/// `POST /v1/users/me/password`. The caller must have a session; the response sets the cookie of a
+/// new one.
 pub async fn change_own_password(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -411,7 +413,8 @@ pub async fn create_sign_in_link(
     let link = node.access.make_link(&caller, &document.user, ttl).await?;
     let path = format!("/sign-in/link/{}", link.code.reveal());
     let origin = host::origin(&node, &parts);
-    // A link requested over loopback is meant for somebody on another machine, so prefer a non-loopback address.
+    // A link requested over loopback is meant for somebody on another machine, so prefer a
+    // non-loopback address.
     let external = node
         .addresses
         .first_to_open()

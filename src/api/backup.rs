@@ -103,7 +103,8 @@ pub struct RestoreRequest {
     pub without: BTreeSet<String>,
     pub hold_app: bool,
     pub without_app: bool,
-    /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store the key.
+    /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store
+    /// the key.
     pub key: Option<String>,
 }
 
@@ -227,7 +228,8 @@ async fn restore_listed(
     .await
 }
 
-/// Runs a restore with the options in the request's body, and streams its progress if the client asks for that.
+/// Runs a restore with the options in the request's body, and streams its progress if the client
+/// asks for that.
 pub(crate) async fn run_restore<F>(
     node: &Node,
     request: Request,

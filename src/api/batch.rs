@@ -1,5 +1,5 @@
-//! `/v1/batch` runs many reads and writes in one request, each with its own result. The operations are independent: a
-//! failure of one does not affect the others.
+//! `/v1/batch` runs many reads and writes in one request, each with its own result. The operations
+//! are independent: a failure of one does not affect the others.
 
 use std::fmt;
 use std::sync::Arc;
@@ -43,10 +43,11 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::telemetry::Operation;
 
-/// The size limit of a batch request. Five values of the maximum size fit, including their base64 and JSON overhead.
+/// The size limit of a batch request. Five values of the maximum size fit, including their base64
+/// and JSON overhead.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The most bytes of values in one batch response. Without a limit, a thousand maximum-size values would take
-/// gigabytes.
+/// The most bytes of values in one batch response. Without a limit, a thousand maximum-size values
+/// would take gigabytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most operations in one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
@@ -76,8 +77,8 @@ struct Batch<'a> {
     ops: Ops<'a>,
 }
 
-/// The first [`BATCH_OPS_MAX`] operations of a batch. Further operations are only counted, because each takes ten times
-/// its JSON size in memory.
+/// The first [`BATCH_OPS_MAX`] operations of a batch. Further operations are only counted, because
+/// each takes ten times its JSON size in memory.
 struct Ops<'a> {
     kept: Vec<Op<'a>>,
     count: usize,
@@ -247,8 +248,8 @@ impl EncodedValue {
         })
     }
 
-    /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if it is UTF-8, else
-    /// `value_b64`.
+    /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if
+    /// it is UTF-8, else `value_b64`.
     pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let reading = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
         if reading.value.is_some() || reading.content_encoding.is_some() {
@@ -470,12 +471,12 @@ async fn read(
     }
 }
 
-/// The most concurrent reads in one batch from a device. Each read buffers its value from several replicas before it is
-/// charged to the response's budget.
+/// The most concurrent reads in one batch from a device. Each read buffers its value from several
+/// replicas before it is charged to the response's budget.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
-/// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the node's resources),
-/// the bytes also count against it.
+/// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the
+/// node's resources), the bytes also count against it.
 struct ResponseBudget {
     limit: usize,
     left: usize,

@@ -139,7 +139,8 @@ pub struct PutBucketRequest {
     pub class: Option<Class>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
-    /// `prefix` keeps all keys with the same text before the first `/` in one partition. Only for a new bucket.
+    /// `prefix` keeps all keys with the same text before the first `/` in one partition. Only for a
+    /// new bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<PartitionBy>,
 }

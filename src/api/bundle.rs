@@ -1,4 +1,5 @@
-//! `/v1/debug/bundle` collects the cluster's diagnostics in one file, for support staff who cannot reach the cluster.
+//! `/v1/debug/bundle` collects the cluster's diagnostics in one file, for support staff who cannot
+//! reach the cluster.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
@@ -25,8 +26,8 @@ use ringfort_runtime::caller::Caller;
 
 const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
-/// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches them. The sandbox
-/// gives the report its own origin, so it cannot use the visitor's session.
+/// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches
+/// them. The sandbox gives the report its own origin, so it cannot use the visitor's session.
 const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
@@ -150,7 +151,8 @@ pub struct Bundles {
     pub sends_to: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::document`].
+/// Parses the bundle options for the rescue console, which has no `Node` to pass to
+/// [`body::document`].
 pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }

@@ -1,5 +1,5 @@
-//! `/v1/cache` stores computed results, which are valid while their source keys are unchanged. On a miss, one caller
-//! gets a ticket to compute the result, and the others wait.
+//! `/v1/cache` stores computed results, which are valid while their source keys are unchanged. On a
+//! miss, one caller gets a ticket to compute the result, and the others wait.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ use ringfort_runtime::error::NodeError;
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
 const APP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The default wait for another caller's result. It outlasts the lease of a caller that died while holding the ticket.
+/// The default wait for another caller's result. It outlasts the lease of a caller that died while
+/// holding the ticket.
 const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(crate) fn routes() -> Routes {
@@ -85,7 +86,8 @@ const OUTCOME_UNKNOWN: describe::ResponseSpec = (
     Content::Problem,
 );
 
-/// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only one URL.
+/// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only
+/// one URL.
 fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     Query::parse_with_list(
         uri,
@@ -169,7 +171,8 @@ async fn read(
     let query = parse_query(&uri)?;
     let wait = long_poll::wanted(&query, &headers)?
         .or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
-    // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT would reject.
+    // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT
+    // would reject.
     query.ttl_ms("ttl")?;
     let sources = query
         .all("of")

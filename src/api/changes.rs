@@ -83,8 +83,9 @@ fn value_response(found: Option<&Value>, request: &HeaderMap) -> Result<Response
     )
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the request fails when
-/// `is_required` is set. A wait from the `Prefer` header is optional, and is skipped instead.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the
+/// request fails when `is_required` is set. A wait from the `Prefer` header is optional, and is
+/// skipped instead.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
@@ -125,8 +126,9 @@ pub(crate) async fn long_poll_key(
                     Ok(changed) => changed?,
                     Err(_elapsed) => read().await?,
                 },
-                // The node is stopping or redirecting its clients, which ends all long polls at once. Return the value
-                // already read, to avoid thousands of reads; each client reads again at another node.
+                // The node is stopping or redirecting its clients, which ends all long polls at
+                // once. Return the value already read, to avoid thousands of reads; each client
+                // reads again at another node.
                 dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
             };
             node.control.recheck_access(&caller)?;

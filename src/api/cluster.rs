@@ -1,4 +1,5 @@
-//! `/v1/members` and `/v1/invites` list the cluster's nodes, and add, drain, replace and remove them.
+//! `/v1/members` and `/v1/invites` list the cluster's nodes, and add, drain, replace and remove
+//! them.
 
 use std::time::Duration;
 
@@ -329,8 +330,8 @@ pub async fn undrain(
     ))
 }
 
-/// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the last recorded
-/// minutes.
+/// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the
+/// last recorded minutes.
 pub async fn show_internals(
     State(node): State<Node>,
     uri: Uri,

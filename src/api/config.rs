@@ -1,4 +1,5 @@
-//! `/v1/config` shows and reloads the configuration. `/v1/ca` serves and replaces the cluster's certificate authority.
+//! `/v1/config` shows and reloads the configuration. `/v1/ca` serves and replaces the cluster's
+//! certificate authority.
 
 use axum::extract::State;
 use axum::http::header;
@@ -112,7 +113,8 @@ pub async fn ca_certificates(State(node): State<Node>) -> Response {
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
-/// Returns the newest CA certificate alone, because some trust stores import only the first certificate of a file.
+/// Returns the newest CA certificate alone, because some trust stores import only the first
+/// certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
     Ok((
         [(header::CONTENT_TYPE, "application/x-pem-file")],

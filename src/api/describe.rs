@@ -1,4 +1,5 @@
-//! The parts of a route's description in the OpenAPI document, and the descriptions that many routes share.
+//! The parts of a route's description in the OpenAPI document, and the descriptions that many
+//! routes share.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
@@ -48,7 +49,8 @@ pub type ResponseSpec = (u16, &'static str, Content);
 const BODY_TIMEOUT_RESPONSE: ResponseSpec =
     (408, "Reading the request body timed out", Content::Problem);
 
-/// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path and required scope.
+/// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path
+/// and required scope.
 #[derive(Default)]
 pub(crate) struct OperationSpec {
     pub parameters: Vec<Parameter>,
@@ -81,7 +83,8 @@ impl OperationSpec {
         self
     }
 
-    /// Declares a JSON request body, and adds the error responses for a body that cannot be read or parsed.
+    /// Declares a JSON request body, and adds the error responses for a body that cannot be read or
+    /// parsed.
     pub(crate) fn json_body<T: JsonSchema>(mut self, example: Value) -> Self {
         let refusals = [
             (400, "The body is not valid JSON", Content::Problem),
@@ -166,7 +169,8 @@ pub(crate) fn resource_mutation() -> OperationSpec {
     ])
 }
 
-/// Describes a route that creates or updates a resource from a JSON `Request`, and responds with its `View`.
+/// Describes a route that creates or updates a resource from a JSON `Request`, and responds with
+/// its `View`.
 pub(crate) fn create_or_update<Request: JsonSchema, View: JsonSchema>(
     example: Value,
 ) -> OperationSpec {
@@ -190,8 +194,8 @@ pub(crate) fn removal() -> OperationSpec {
     ])
 }
 
-/// The responses of a route that changes the cluster's membership or partition ownership. `status` and `done` describe
-/// the success response.
+/// The responses of a route that changes the cluster's membership or partition ownership. `status`
+/// and `done` describe the success response.
 pub(crate) fn topology_change<View: JsonSchema>(status: u16, done: &'static str) -> OperationSpec {
     mutation().with_responses(&[
         (status, done, Content::json::<View>()),

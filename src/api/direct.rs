@@ -1,4 +1,5 @@
-//! Adapts the handlers of busy routes to [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
+//! Adapts the handlers of busy routes to
+//! [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
 
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -8,7 +9,8 @@ use futures_util::future::{BoxFuture, FutureExt};
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 
-/// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would extract.
+/// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would
+/// extract.
 pub(crate) fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
     handler: fn(State<Node>, Extension<Caller>, Request) -> F,
     node: Node,

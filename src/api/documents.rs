@@ -1,8 +1,8 @@
-//! `/v1/documents` serves versioned configuration, where each version takes effect at a given time. [`crate::routing`]
-//! reuses the handlers.
+//! `/v1/documents` serves versioned configuration, where each version takes effect at a given time.
+//! [`crate::routing`] reuses the handlers.
 //!
-//! A version is "staged" until its time comes, and then "in force". The "seal" is the time up to which the history of
-//! all documents is final.
+//! A version is "staged" until its time comes, and then "in force". The "seal" is the time up to
+//! which the history of all documents is final.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -153,7 +153,8 @@ pub struct DocumentReceipt {
     pub notes: Vec<String>,
 }
 
-/// The document that the path addresses. `/v1/routes` addresses the document that holds the routing table.
+/// The document that the path addresses. `/v1/routes` addresses the document that holds the routing
+/// table.
 fn document_name(uri: &Uri) -> Result<String, Problem> {
     if uri.path().starts_with("/v1/routes") {
         Ok(routes::NAME.to_owned())
@@ -217,8 +218,8 @@ pub(crate) async fn read(
         return Ok(response);
     }
 
-    // Wait only if the client is up to date. A client that has a version learns of a removal immediately, and a client
-    // without one waits for the first version.
+    // Wait only if the client is up to date. A client that has a version learns of a removal
+    // immediately, and a client without one waits for the first version.
     let is_unchanged = response.status() == StatusCode::NOT_MODIFIED
         || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {
@@ -316,8 +317,8 @@ pub(crate) async fn read_version(
     .await
 }
 
-/// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`). `If-None-Match: *`
-/// yields version 0.
+/// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
+/// `If-None-Match: *` yields version 0.
 fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
     let bad = || {
         Problem::bad_request(

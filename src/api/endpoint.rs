@@ -47,8 +47,8 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is another route's path with an empty wildcard, such as `/v1/kv/{bucket}/` or `/app`. The router
-/// needs such paths, but the OpenAPI document omits them.
+/// Whether `path` is another route's path with an empty wildcard, such as `/v1/kv/{bucket}/` or
+/// `/app`. The router needs such paths, but the OpenAPI document omits them.
 pub fn is_empty_key_path(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

@@ -1,5 +1,6 @@
-//! `/v1/events` streams cluster events as server-sent events. It replays the events after `Last-Event-ID`, then sends
-//! new ones. The stream ends when the node stops or the caller loses access.
+//! `/v1/events` streams cluster events as server-sent events. It replays the events after
+//! `Last-Event-ID`, then sends new ones. The stream ends when the node stops or the caller loses
+//! access.
 
 use std::convert::Infallible;
 

@@ -168,8 +168,8 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
     })
 }
 
-/// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230 and 1864. A digest
-/// header without a supported algorithm is rejected.
+/// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230
+/// and 1864. A digest header without a supported algorithm is rejected.
 pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     let bad_digest =
         |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
@@ -238,7 +238,8 @@ fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
-    // Reject encoded uploads: a client would decode the download, so ranges and digests would not match its bytes.
+    // Reject encoded uploads: a client would decode the download, so ranges and digests would not
+    // match its bytes.
     if comma_separated(headers, "content-encoding")
         .iter()
         .any(|coding| !coding.eq_ignore_ascii_case("identity"))
@@ -281,7 +282,8 @@ async fn upload(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
 
-    // Validate before reading the body, so that a client that waits for `100 Continue` does not send it in vain.
+    // Validate before reading the body, so that a client that waits for `100 Continue` does not
+    // send it in vain.
     let idempotency = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
     let options = UploadOptions {
         idempotency,
@@ -308,8 +310,8 @@ async fn upload(
         .into_response())
 }
 
-/// Records an operator's change, such as new firmware, in the audit. Changes by programs and devices are too
-/// frequent for that.
+/// Records an operator's change, such as new firmware, in the audit. Changes by programs and
+/// devices are too frequent for that.
 async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())

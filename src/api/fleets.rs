@@ -1,5 +1,5 @@
-//! `/v1/fleets` manages fleets and blocks single devices. A fleet is a group of devices with common access rules, in
-//! which each device has its own token.
+//! `/v1/fleets` manages fleets and blocks single devices. A fleet is a group of devices with common
+//! access rules, in which each device has its own token.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -43,8 +43,9 @@ pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Returns the `Idempotency-Key` prefixed with the caller's identity, so that different callers' keys never collide.
-/// The prefix includes the authentication method, because a user and a token may have the same name.
+/// Returns the `Idempotency-Key` prefixed with the caller's identity, so that different callers'
+/// keys never collide. The prefix includes the authentication method, because a user and a token
+/// may have the same name.
 pub(crate) fn scoped_idempotency_key(
     headers: &HeaderMap,
     caller: Option<&Caller>,
@@ -63,7 +64,8 @@ pub(crate) fn scoped_idempotency_key(
     ))
 }
 
-/// Converts text to a header value. The fallback should never apply, because `text` is validated or generated here.
+/// Converts text to a header value. The fallback should never apply, because `text` is validated or
+/// generated here.
 pub(crate) fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_bytes(text.as_bytes())
         .unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))

@@ -1,4 +1,5 @@
-//! `/v1/hub` shows the check-ins with the vendor, decides its requests for bundles, and installs its offers.
+//! `/v1/hub` shows the check-ins with the vendor, decides its requests for bundles, and installs
+//! its offers.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};

@@ -1,4 +1,5 @@
-//! `/v1/buckets/{bucket}/indexes` manages secondary indexes on the fields of values. [`crate::lists`] queries them.
+//! `/v1/buckets/{bucket}/indexes` manages secondary indexes on the fields of values.
+//! [`crate::lists`] queries them.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -163,7 +163,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     };
 
     if consistency == Consistency::Local && node.keys.key_owners(&bucket, &key)?.owners.len() == 1 {
-        // A sole replica is never stale. With several replicas staleness is not measured, so the header is omitted.
+        // A sole replica is never stale. With several replicas staleness is not measured, so the
+        // header is omitted.
         response
             .headers_mut()
             .insert(AGE_MS, HeaderValue::from_static("0"));
@@ -210,7 +211,8 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Serializes a write receipt like [`Json`], but preallocates: the buffer of `Json` would have to grow on every write.
+/// Serializes a write receipt like [`Json`], but preallocates: the buffer of `Json` would have to
+/// grow on every write.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)
@@ -223,13 +225,14 @@ fn receipt_response(receipt: &Receipt) -> Response {
     response
 }
 
-/// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only write access.
+/// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only
+/// write access.
 fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
     caller.may_at(Need::ReadValues, bucket, key)
 }
 
-/// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them. If they cannot be
-/// read, returns `problem` unchanged.
+/// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them.
+/// If they cannot be read, returns `problem` unchanged.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
     match node.keys.get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => problem.with_members(json!(siblings(&value))),

@@ -76,7 +76,8 @@ pub struct ListRow {
     /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row again as a `EncodedValue`.
+    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row
+    // again as a `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -124,7 +125,8 @@ fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_m
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
-    // Take the time before the read, so that no value expires between being read and being rendered.
+    // Take the time before the read, so that no value expires between being read and being
+    // rendered.
     let now_ms = WallTime::now().as_millis();
     let (rows, (next, next_b64)) = if let Some(index) = query.text("index")? {
         let mut found = node
@@ -142,7 +144,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (found.rows, next)
     };
 
-    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is counted separately.
+    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is
+    // counted separately.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));

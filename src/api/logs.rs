@@ -1,5 +1,5 @@
-//! `/v1/logs` serves the merged log of all nodes, page by page or as server-sent events. `/v1/log-level` changes a log
-//! level temporarily.
+//! `/v1/logs` serves the merged log of all nodes, page by page or as server-sent events.
+//! `/v1/log-level` changes a log level temporarily.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -66,8 +66,8 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// Parses a patch according to its content type. An unknown type is read as field operations, because `curl -d` sends
-/// the content type of a form.
+/// Parses a patch according to its content type. An unknown type is read as field operations,
+/// because `curl -d` sends the content type of a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let patch = match content_type
         .split(';')

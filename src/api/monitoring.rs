@@ -1,5 +1,5 @@
-//! Routes that show how well the cluster serves its clients: outcomes, refused requests, availability, and the SNMP
-//! MIB.
+//! Routes that show how well the cluster serves its clients: outcomes, refused requests,
+//! availability, and the SNMP MIB.
 
 use axum::extract::State;
 use axum::{Extension, Json};

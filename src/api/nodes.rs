@@ -25,8 +25,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long a device may cache the list of nodes. Membership changes take minutes, so brief caching is safe and saves
-/// requests.
+/// How long a device may cache the list of nodes. Membership changes take minutes, so brief caching
+/// is safe and saves requests.
 const CACHE_MAX_AGE: Duration = Duration::from_secs(5);
 
 pub(crate) fn routes() -> Routes {
@@ -50,7 +50,8 @@ pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
 }
 
-/// `GET /v1/nodes`. The order differs by device, so the response is `private` and shared caches must not store it.
+/// `GET /v1/nodes`. The order differs by device, so the response is `private` and shared caches
+/// must not store it.
 pub async fn nodes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

@@ -1,5 +1,5 @@
-//! Builds the OpenAPI 3.1 document from the routes. It derives each route's security schemes and generic error
-//! responses from its access requirement ([`Need`]).
+//! Builds the OpenAPI 3.1 document from the routes. It derives each route's security schemes and
+//! generic error responses from its access requirement ([`Need`]).
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ pub struct OpenApiDocument {
     components: Value,
 }
 
-/// One schema generator per direction, because an `Option` field may be missing in a request but is always present in a
-/// response.
+/// One schema generator per direction, because an `Option` field may be missing in a request but is
+/// always present in a response.
 struct Schemas {
     requests: SchemaGenerator,
     responses: SchemaGenerator,
@@ -47,8 +47,8 @@ impl Schemas {
         }
     }
 
-    /// Returns all schemas by name. A type used in both directions gets its request schema, which responses satisfy
-    /// too.
+    /// Returns all schemas by name. A type used in both directions gets its request schema, which
+    /// responses satisfy too.
     fn into_definitions(mut self) -> Map<String, Value> {
         let mut all = self.responses.take_definitions(true);
         all.extend(self.requests.take_definitions(true));
@@ -56,13 +56,15 @@ impl Schemas {
     }
 }
 
-/// Rewrites constructs that client generators do not support: `true` as a schema, unsigned formats, an enum as `oneOf`.
+/// Rewrites constructs that client generators do not support: `true` as a schema, unsigned formats,
+/// an enum as `oneOf`.
 fn simplify(schema: &mut Schema) {
     if schema.as_bool() == Some(true) {
         *schema = json_schema!({});
     }
 
-    // A generated client would send the default, which is not always the same as leaving the field out.
+    // A generated client would send the default, which is not always the same as leaving the field
+    // out.
     schema.remove("default");
     if schema
         .get("format")
@@ -275,7 +277,8 @@ fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
     refusals
 }
 
-/// The security schemes that a route accepts. A metrics route is open on loopback, and needs a token elsewhere.
+/// The security schemes that a route accepts. A metrics route is open on loopback, and needs a
+/// token elsewhere.
 fn security(need: Need) -> Value {
     if need == Need::Nothing {
         json!([])

@@ -1,4 +1,5 @@
-//! The parameters of routes. A route lists them once, for its handler ([`parse`]) and for the OpenAPI document.
+//! The parameters of routes. A route lists them once, for its handler ([`parse`]) and for the
+//! OpenAPI document.
 
 use axum::http::Uri;
 use schemars::{Schema, json_schema};
@@ -159,7 +160,8 @@ impl Parameter {
     }
 }
 
-/// Parses the query string, and rejects any parameter that is not in `known`. Values are not validated here.
+/// Parses the query string, and rejects any parameter that is not in `known`. Values are not
+/// validated here.
 pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
     Query::parse_with_list(
         uri,

@@ -1,5 +1,5 @@
-//! `/v1/presence` tracks which ids, such as those of devices, are online. An id is present until it is removed, or
-//! until its TTL passes without a renewal.
+//! `/v1/presence` tracks which ids, such as those of devices, are online. An id is present until it
+//! is removed, or until its TTL passes without a renewal.
 
 use axum::body::Body;
 use axum::extract::State;

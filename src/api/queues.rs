@@ -1,8 +1,8 @@
 //! The `/v1/queue` routes for producers and workers. The routes for operators are in [`orders`].
 //!
-//! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a receipt, with which it
-//! reports the result. Access can be limited by group, and the group is in the query or the receipt instead of the
-//! path, so each handler checks the caller's access itself.
+//! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a
+//! receipt, with which it reports the result. Access can be limited by group, and the group is in
+//! the query or the receipt instead of the path, so each handler checks the caller's access itself.
 
 pub mod orders;
 
@@ -464,7 +464,8 @@ async fn take_jobs(
 
 const TAKE_ADVICE: &str = "take again";
 
-/// Converts an error. The default message of a timeout recommends an `Idempotency-Key`, which only a put supports.
+/// Converts an error. The default message of a timeout recommends an `Idempotency-Key`, which only
+/// a put supports.
 fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
@@ -485,7 +486,8 @@ async fn report<R: JobReport>(
     let name = queue_name(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
 
-    // `body::document` is not used here, because it would reject an error message that contains a NUL.
+    // `body::document` is not used here, because it would reject an error message that contains a
+    // NUL.
     let mut sent = body::from_json::<R>(
         &body::whole(&node, &parts.headers, body, JOB_BYTES_MAX)
             .await?

@@ -10,8 +10,8 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
 
-/// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so the header would
-/// only add traffic.
+/// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so
+/// the header would only add traffic.
 const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
 /// Cuts the response for a value down to the requested range.
@@ -45,7 +45,8 @@ pub(crate) fn apply_to_response(
 pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
     let named = crate::headers::comma_separated(request, "if-match");
 
-    // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a range.
+    // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a
+    // range.
     let matches_weakly = |named: &str| {
         !request.contains_key("range") && named.strip_prefix("W/").is_some_and(|tag| etag == tag)
     };

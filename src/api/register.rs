@@ -1,6 +1,6 @@
-//! `/v1/register` gives each id to one holder at a time. A program "takes" (acquires) an id and gets a "fence" (fencing
-//! token), with which it saves the id's state. A save with a stale fence is rejected, but its body is kept for
-//! inspection as a "refused state".
+//! `/v1/register` gives each id to one holder at a time. A program "takes" (acquires) an id and
+//! gets a "fence" (fencing token), with which it saves the id's state. A save with a stale fence is
+//! rejected, but its body is kept for inspection as a "refused state".
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -217,7 +217,8 @@ fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
     text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
 }
 
-/// Serves a state as it was saved. Without a state, the response has an empty body and no content type.
+/// Serves a state as it was saved. Without a state, the response has an empty body and no content
+/// type.
 fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = state.map_or_else(Response::default, |state| {
         let (content_type, coding) = coding::split(&state.content_type);

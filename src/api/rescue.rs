@@ -1,7 +1,9 @@
-//! `/v1/rescue` reports whether a node is in rescue mode. A running node only reports that it is healthy. The rescue
-//! console returns a full diagnosis, and also responds to health probes and device requests.
+//! `/v1/rescue` reports whether a node is in rescue mode. A running node only reports that it is
+//! healthy. The rescue console returns a full diagnosis, and also responds to health probes and
+//! device requests.
 //!
-//! In rescue mode the node serves no data, and the rescue console, a small HTTP server, responds in its place.
+//! In rescue mode the node serves no data, and the rescue console, a small HTTP server, responds in
+//! its place.
 
 use std::sync::OnceLock;
 
@@ -133,8 +135,8 @@ pub fn route_set() -> RouteSet {
     }
 }
 
-/// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the process, which would only
-/// interrupt the rescue.
+/// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the
+/// process, which would only interrupt the rescue.
 async fn healthz() -> &'static str {
     "rescue: this process answers, the node does not serve\n"
 }

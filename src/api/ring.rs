@@ -1,5 +1,5 @@
-//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change partition ownership, and locate a key's
-//! replicas.
+//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change partition ownership,
+//! and locate a key's replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +28,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long handoff (moving partitions to their new owners) is paused by default: long enough to cover a peak hour.
+/// How long handoff (moving partitions to their new owners) is paused by default: long enough to
+/// cover a peak hour.
 const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The path that locates a key, as axum matches it.
@@ -39,8 +40,9 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route needs `observe` rather than read access. It shows sizes and digests but never a value, so an
-            // operator can locate a replica without access to the data, and devices cannot see the layout.
+            // This route needs `observe` rather than read access. It shows sizes and digests but
+            // never a value, so an operator can locate a replica without access to the data, and
+            // devices cannot see the layout.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,

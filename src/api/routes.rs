@@ -18,8 +18,8 @@ use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
 
-/// All API routes. The key-value routes come first, because the access middleware (`http::gate`) searches the table in
-/// this order.
+/// All API routes. The key-value routes come first, because the access middleware (`http::gate`)
+/// searches the table in this order.
 fn all_routes() -> Vec<Routes> {
     vec![
         kv::routes(),

@@ -149,7 +149,8 @@ pub struct MatchedRule {
     pub to: String,
 }
 
-/// Resolves a `/d/` path through the routing table, and responds with a redirect, a value or a file.
+/// Resolves a `/d/` path through the routing table, and responds with a redirect, a value or a
+/// file.
 async fn route_device_request(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -225,8 +226,8 @@ async fn route_device_request(
                     .await?
                     .ok_or_else(value::no_such_key)?;
 
-                // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table may route
-                // this path to the other key.
+                // Hash the bucket and key into the ETag: two keys can have the same ETag, and the
+                // next table may route this path to the other key.
                 let value_etag = value.object.etag(value.now_ms);
                 let hash = checksum::sha256_16(&[
                     value_etag.as_bytes(),

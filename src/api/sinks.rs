@@ -1,5 +1,5 @@
-//! `/v1/sinks` manages sinks, which deliver every change of their buckets to another system as an event. A parked event
-//! has been set aside, and is not delivered until an operator retries it.
+//! `/v1/sinks` manages sinks, which deliver every change of their buckets to another system as an
+//! event. A parked event has been set aside, and is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -426,7 +426,8 @@ async fn acknowledge_batch(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and dropped.
+/// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and
+/// dropped.
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;

@@ -1,5 +1,5 @@
-//! `/v1/site`: manages replication with a second site, which is a separate Ringfort cluster. One internal route
-//! receives that cluster's messages.
+//! `/v1/site`: manages replication with a second site, which is a separate Ringfort cluster. One
+//! internal route receives that cluster's messages.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -1,8 +1,8 @@
-//! `/v1/tasks` manages scheduled tasks, and leases their attempts to workers. `/v1/programs` tracks external processes,
-//! such as those workers, by their heartbeats.
+//! `/v1/tasks` manages scheduled tasks, and leases their attempts to workers. `/v1/programs` tracks
+//! external processes, such as those workers, by their heartbeats.
 //!
-//! A `fence` is the fencing token of one attempt. A `life` is the session of one process, and its `patience` is its
-//! heartbeat timeout.
+//! A `fence` is the fencing token of one attempt. A `life` is the session of one process, and its
+//! `patience` is its heartbeat timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +46,8 @@ const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 
 /// The longest `wait` of a task worker, because proxies close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
-/// The maximum length of the URL that a program advertises, so that the list of all programs fits into one message.
+/// The maximum length of the URL that a program advertises, so that the list of all programs fits
+/// into one message.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
 const FENCED: describe::ResponseSpec = (
@@ -185,8 +186,8 @@ pub(crate) fn program_routes() -> Routes {
             Route::get("/v1/programs", Need::Observe, "List programs that send heartbeats", programs)
                 .described(|| describe::ok::<Programs>("All programs, sorted by name")),
             Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", program_heartbeat)
-                // Admit tokens that are limited to some buckets: a program needs a session even to use a single
-                // register.
+                // Admit tokens that are limited to some buckets: a program needs a session even to
+                // use a single register.
                 .touching(Touches::Each)
                 .described(|| {
                     let renewed = (

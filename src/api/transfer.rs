@@ -144,7 +144,8 @@ pub async fn import(
     }
 
     let report = import.run_without_progress().await?;
-    // 207 is still a success for clients that check only for 2xx, but lets others detect rejected rows.
+    // 207 is still a success for clients that check only for 2xx, but lets others detect rejected
+    // rows.
     let status = if report.rejected == 0 {
         StatusCode::OK
     } else {

@@ -108,7 +108,8 @@ pub async fn upload_release(
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
 
-/// `POST /v1/update/{order}` controls the current update. `fetch` instead downloads a release from the vendor.
+/// `POST /v1/update/{order}` controls the current update. `fetch` instead downloads a release from
+/// the vendor.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

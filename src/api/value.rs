@@ -1,5 +1,5 @@
-//! Builds the response for a stored value, with its siblings (concurrently written versions) and headers, and keeps
-//! browsers from executing its content.
+//! Builds the response for a stored value, with its siblings (concurrently written versions) and
+//! headers, and keeps browsers from executing its content.
 
 use axum::Json;
 use axum::body::Body;
@@ -24,8 +24,8 @@ use crate::ranges;
 pub const ORIGINAL_CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
 /// An upper bound on how stale the returned value is.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// A value's remaining TTL. Caches need it because an expiry produces no change event. It is a duration because the
-/// reader's clock may differ.
+/// A value's remaining TTL. Caches need it because an expiry produces no change event. It is a
+/// duration because the reader's clock may differ.
 const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
 /// The record's strong fields that could not be read, and so are missing from the response.
 pub(crate) const UNAVAILABLE_FIELDS: HeaderName =
@@ -172,7 +172,8 @@ pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
 pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
-    // Reserve space for the headers that the middleware and the server add, or the map would grow on every read.
+    // Reserve space for the headers that the middleware and the server add, or the map would grow
+    // on every read.
     headers.reserve(12);
     if !coding.is_empty() {
         headers.insert(header::CONTENT_ENCODING, header_value(coding));
@@ -208,7 +209,8 @@ pub(crate) fn forbid_execution(headers: &mut HeaderMap) {
     );
 }
 
-/// Whether a content type is malformed or one that a browser might execute. Such values are served as downloads.
+/// Whether a content type is malformed or one that a browser might execute. Such values are served
+/// as downloads.
 pub(crate) fn is_executable(content_type: &str) -> bool {
     if matches!(
         content_type,
@@ -217,8 +219,9 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
         return false;
     }
 
-    // Check every type in a comma-separated list, because a browser uses the last one. Later items without a slash are
-    // skipped: they can be parts of a quoted parameter, such as a video's codecs.
+    // Check every type in a comma-separated list, because a browser uses the last one. Later items
+    // without a slash are skipped: they can be parts of a quoted parameter, such as a video's
+    // codecs.
     let mut members = content_type.split(',');
     members
         .next()

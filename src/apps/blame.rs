@@ -1,7 +1,9 @@
-//! Distinguishes the app's own failures from those that Ringfort or an external server caused. The decision rests on
-//! the responses to a call's nested requests, because the app may catch an error and throw a different one.
+//! Distinguishes the app's own failures from those that Ringfort or an external server caused. The
+//! decision rests on the responses to a call's nested requests, because the app may catch an error
+//! and throw a different one.
 //!
-//! A nested request is one that the app's code sends during a call, to Ringfort's API or to an external server.
+//! A nested request is one that the app's code sends during a call, to Ringfort's API or to an
+//! external server.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -14,22 +16,26 @@ use crate::messages::{FROM_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// An error response to a nested request. If the call then fails, the app's version is not to blame.
+/// An error response to a nested request. If the call then fails, the app's version is not to
+/// blame.
 #[derive(Clone)]
 pub(crate) enum Obstacle {
-    /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a job's tries.
+    /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a
+    /// job's tries.
     Refusal { status: u16, detail: String },
     /// An external server has failed. An outage uses up no try either.
     Server(ServerFailure),
 }
 
-/// One run of a queued job. The driver of the engine process records here what the queue worker needs to decide whether
-/// a failure or a timeout is the job's own fault.
+/// One run of a queued job. The driver of the engine process records here what the queue worker
+/// needs to decide whether a failure or a timeout is the job's own fault.
 pub(crate) struct Attempt {
     pub(crate) run: Arc<JobRun>,
-    /// The detail text of the first nested request that Ringfort refused, or that met a server's outage.
+    /// The detail text of the first nested request that Ringfort refused, or that met a server's
+    /// outage.
     pub(crate) refusal: OnceLock<String>,
-    /// Whether the job shared its process with another job, which may have hogged the CPU or held a lock.
+    /// Whether the job shared its process with another job, which may have hogged the CPU or held a
+    /// lock.
     pub(crate) shared_process: AtomicBool,
     /// Whether the job's process was killed from outside, for example by the OOM killer.
     pub(crate) was_killed: AtomicBool,
@@ -53,8 +59,9 @@ impl Obstacle {
             return None;
         }
 
-        // A 404 is an obstacle only if the whole bucket is missing. An app can access only the buckets in its manifest,
-        // so an admin must have removed the bucket, for example to restore it.
+        // A 404 is an obstacle only if the whole bucket is missing. An app can access only the
+        // buckets in its manifest, so an admin must have removed the bucket, for example to restore
+        // it.
         let problem = serde_json::from_slice::<Problem>(response.body());
         if status == 404
             && !problem

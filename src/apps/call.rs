@@ -26,16 +26,18 @@ use ringfort_runtime::lease::LeaseWatch;
 /// How long a call may wait in the queue for an engine process.
 pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a device's calls are refused after one of them exceeded the CPU or memory limit. Such a call stalls all
-/// other calls in its process, so a device must not be able to repeat it at will.
+/// How long a device's calls are refused after one of them exceeded the CPU or memory limit. Such a
+/// call stalls all other calls in its process, so a device must not be able to repeat it at will.
 pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 
-/// The kind of work that an engine process runs. Each role has its own processes. Otherwise handlers that wait for
-/// methods could fill all call slots, a CPU-heavy job would delay devices, and one bad event would abort all tasks.
+/// The kind of work that an engine process runs. Each role has its own processes. Otherwise
+/// handlers that wait for methods could fill all call slots, a CPU-heavy job would delay devices,
+/// and one bad event would abort all tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Handlers,
-    /// The handler's calls without a sign-in. Anybody can send them, so they share no process with other callers.
+    /// The handler's calls without a sign-in. Anybody can send them, so they share no process with
+    /// other callers.
     Visitors,
     Methods,
     /// The methods that the handler calls for visitors.
@@ -95,8 +97,8 @@ pub enum CallError {
     Store {
         status: u16,
     },
-    /// Ringfort refused a task's request before the task had changed anything, so the task can run again later. Or a
-    /// speculative method must run after a read of its row.
+    /// Ringfort refused a task's request before the task had changed anything, so the task can run
+    /// again later. Or a speculative method must run after a read of its row.
     Deferred,
     /// A speculative method failed.
     Unconfirmed(Box<UnconfirmedFailure>),
@@ -242,7 +244,8 @@ impl Work {
 }
 
 impl Call {
-    /// Whether the caller has stopped waiting, or the call has been queued for longer than [`QUEUE_TIMEOUT`].
+    /// Whether the caller has stopped waiting, or the call has been queued for longer than
+    /// [`QUEUE_TIMEOUT`].
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         self.reply.is_closed() || now > self.began + QUEUE_TIMEOUT
     }

@@ -16,8 +16,8 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the plain body, and makes `headers` describe that. A name that is no compression, such as `identity` or a
-/// device's `utf-8`, changes nothing.
+/// Returns the plain body, and makes `headers` describe that. A name that is no compression, such
+/// as `identity` or a device's `utf-8`, changes nothing.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,

@@ -1,4 +1,5 @@
-//! Records what each export of the app uses, and its recent errors. The diagnostics trace failures along these.
+//! Records what each export of the app uses, and its recent errors. The diagnostics trace failures
+//! along these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,11 +13,13 @@ use ringfort_proto::app::export_of;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
 use ringfort_proto::resource::{Resource, ResourceKind};
 
-/// An error that has not recurred for this long is over. It exceeds the longest back-off of a timer.
+/// An error that has not recurred for this long is over. It exceeds the longest back-off of a
+/// timer.
 const ERROR_MEMORY: Duration = Duration::from_secs(15 * 60);
 const ERRORS_MAX: usize = 64;
 
-/// What each export has used since its version started. It holds only names from the manifest, which bounds it.
+/// What each export has used since its version started. It holds only names from the manifest,
+/// which bounds it.
 #[derive(Default)]
 pub(crate) struct Uses(BTreeMap<String, Vec<Use>>);
 
@@ -171,7 +174,8 @@ impl RecentErrors {
         }
     }
 
-    /// The handler or method with the most frequent error of the last minutes, and when that error first occurred.
+    /// The handler or method with the most frequent error of the last minutes, and when that error
+    /// first occurred.
     pub(crate) fn worst_call(&self) -> Option<(&Resource, WallTime)> {
         let current = self.0.iter().filter(|((export, _), it)| {
             (export.name == HANDLER || export.name.contains('.'))

@@ -1,5 +1,5 @@
-//! Deploys a package in four idempotent steps: plan, stage the package on every node, create the resources that its
-//! manifest declares, and activate it with one control command.
+//! Deploys a package in four idempotent steps: plan, stage the package on every node, create the
+//! resources that its manifest declares, and activate it with one control command.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ pub struct Plan {
     /// Permissions that this version's code has and the previous version's does not.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// Whether the format of an object class rises. The previous version cannot read such objects, so no rollback is
-    /// possible.
+    /// Whether the format of an object class rises. The previous version cannot read such objects,
+    /// so no rollback is possible.
     pub raises_format: bool,
 }
 
@@ -71,7 +71,8 @@ pub struct Review {
 }
 
 impl Review {
-    /// Why this package must not install by itself. A rollback restores only code, so nothing else may change.
+    /// Why this package must not install by itself. A rollback restores only code, so nothing else
+    /// may change.
     pub fn why_admin_is_needed(&self) -> Option<&'static str> {
         let reasons = [
             (
@@ -101,7 +102,8 @@ pub struct ApplyOptions {
     pub rolls_back: bool,
 }
 
-/// Enough for the largest package at 5 Mbit/s. A node that has just frozen delays a deployment by as much.
+/// Enough for the largest package at 5 Mbit/s. A node that has just frozen delays a deployment by
+/// as much.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -113,7 +115,8 @@ pub struct Deployments {
     sinks: Arc<SinkService>,
     /// Ensures that only one package is unpacked and test-loaded at a time.
     deploy_lock: tokio::sync::Mutex<()>,
-    /// The last package that was planned here, by its digest, so that a browser need not send it twice.
+    /// The last package that was planned here, by its digest, so that a browser need not send it
+    /// twice.
     planned: Mutex<Option<(String, Bytes)>>,
 }
 
@@ -144,8 +147,8 @@ impl Deployments {
         Ok(plan)
     }
 
-    /// Like [`Self::plan`], for a package that no admin has chosen. It needs a signature even with `app_unsigned`, and
-    /// must have the version under which it was offered.
+    /// Like [`Self::plan`], for a package that no admin has chosen. It needs a signature even with
+    /// `app_unsigned`, and must have the version under which it was offered.
     pub async fn review_offer(&self, bytes: Bytes, version: &str) -> Result<Review, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         let offered = self.host.packages.open(bytes.clone()).await?;
@@ -207,7 +210,8 @@ impl Deployments {
             .map(|(_, bytes)| bytes)
     }
 
-    /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node that has not.
+    /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node
+    /// that has not.
     pub async fn apply(
         &self,
         caller: &Caller,
@@ -283,7 +287,8 @@ impl Deployments {
         Ok(plan)
     }
 
-    /// Rolls back to the previous version. With `revision`, a retried request cannot roll back a second time.
+    /// Rolls back to the previous version. With `revision`, a retried request cannot roll back a
+    /// second time.
     pub async fn roll_back(
         &self,
         caller: &Caller,
@@ -293,7 +298,8 @@ impl Deployments {
         let state = self.control.state();
         let previous = state.previous_app()?;
 
-        // Verify the signature again, because the machine owner may no longer trust the signing key.
+        // Verify the signature again, because the machine owner may no longer trust the signing
+        // key.
         let earlier = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
         let current = self.active_package(&state).await?;
@@ -380,8 +386,9 @@ impl Deployments {
             .cloned()
     }
 
-    /// Before a version switch, records the buckets that stored objects may write to in only one of the two versions.
-    /// Either version may then deliver the writes that the other has committed but not yet delivered.
+    /// Before a version switch, records the buckets that stored objects may write to in only one of
+    /// the two versions. Either version may then deliver the writes that the other has committed
+    /// but not yet delivered.
     async fn record_outputs(&self, caller: &Caller, next: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         let before = match self.active_package(&state).await {
@@ -416,7 +423,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// Verifies and test-loads a package. Returns it with its plan and the steps that create its resources.
+    /// Verifies and test-loads a package. Returns it with its plan and the steps that create its
+    /// resources.
     async fn prepare(&self, bytes: Bytes) -> Result<(Arc<Package>, Plan, Vec<Step>), NodeError> {
         let package = self.host.packages.open(bytes).await?;
         let manifest = &package.manifest;
@@ -509,7 +517,8 @@ impl Deployments {
         Ok((package, plan, steps))
     }
 
-    /// The cluster's active package. Callers only compare it with another, so its signature need not be trusted.
+    /// The cluster's active package. Callers only compare it with another, so its signature need
+    /// not be trusted.
     async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
         let Some(current) = state.sections.app.current() else {
             return Ok(None);
@@ -541,8 +550,8 @@ impl Deployments {
         Ok(Arc::new(worker::block("reading a package", open).await?))
     }
 
-    /// Checks that the command uses only the URLs and paths that the machine owner allows. This applies even to signed
-    /// packages.
+    /// Checks that the command uses only the URLs and paths that the machine owner allows. This
+    /// applies even to signed packages.
     fn check_allowed_targets(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
             let allowed = url
@@ -577,8 +586,8 @@ impl Deployments {
         }
     }
 
-    /// Stores the package, and has the other nodes fetch and test-load it. A node that does not respond fetches the
-    /// package when it is back.
+    /// Stores the package, and has the other nodes fetch and test-load it. A node that does not
+    /// respond fetches the package when it is back.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
         let request = Question::App(AppRequest::Stage(package.id));
@@ -592,7 +601,8 @@ impl Deployments {
             .map_err(unsuitable_error)
     }
 
-    /// Executes one command of a deployment. Returns a note for the admin if the command generated a sink secret.
+    /// Executes one command of a deployment. Returns a note for the admin if the command generated
+    /// a sink secret.
     async fn execute_command(
         &self,
         caller: &Caller,
@@ -618,7 +628,8 @@ impl Deployments {
     }
 }
 
-/// Adds a note for each object class that is removed or changes its format. Returns whether any format rises.
+/// Adds a note for each object class that is removed or changes its format. Returns whether any
+/// format rises.
 fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
     let mut rises = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {

@@ -1,4 +1,5 @@
-//! The list of devices: each one's last request, joined with its presence and with the app's objects of the same id.
+//! The list of devices: each one's last request, joined with its presence and with the app's
+//! objects of the same id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -26,8 +27,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = FOUND_MAX;
-/// A search that has not filled its page by then returns what it has, and where to continue. Reading the objects of a
-/// page has the same limit.
+/// A search that has not filled its page by then returns what it has, and where to continue.
+/// Reading the objects of a page has the same limit.
 const PAGE_TIME: Duration = Duration::from_secs(3);
 const CONCURRENT_READS: usize = 50;
 
@@ -48,7 +49,8 @@ pub struct DeviceQuery {
     /// A part of the id.
     pub text: String,
     pub filter: Filter,
-    /// How long a device is active after a request, if that is not the default. It is never shorter.
+    /// How long a device is active after a request, if that is not the default. It is never
+    /// shorter.
     pub active_s: Option<u32>,
     pub after: String,
     pub limit: usize,
@@ -60,7 +62,8 @@ pub struct DeviceList {
     pub devices: Vec<DeviceRow>,
     /// The `after` of the next page; null at the end. A page may be short or empty before that.
     pub next: Option<String>,
-    /// With the filter `alarm`: an alarm has more than 1,000 objects, and only the first were searched.
+    /// With the filter `alarm`: an alarm has more than 1,000 objects, and only the first were
+    /// searched.
     pub is_truncated: bool,
     /// The devices of the fleet or of all fleets, whatever the search.
     pub counts: DeviceCounts,
@@ -169,7 +172,8 @@ impl Devices {
         )
     }
 
-    /// Removes a device from the list, until its next request. Its data, its token and a block stay.
+    /// Removes a device from the list, until its next request. Its data, its token and a block
+    /// stay.
     pub async fn forget(&self, caller: &Caller, fleet: &str, id: &str) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         self.control.state().fleet(fleet)?;
@@ -204,7 +208,8 @@ impl Devices {
             fleet: query.fleet.clone(),
             text: query.text.clone(),
             after: query.after.clone(),
-            // The nodes know only the default period. Their candidates must include all matches of a longer one.
+            // The nodes know only the default period. Their candidates must include all matches of
+            // a longer one.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_s.is_none() => Some(true),

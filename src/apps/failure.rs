@@ -1,5 +1,5 @@
-//! Formats a failure of the app in two ways: in full for the app's log, and with device data redacted for a crash
-//! report.
+//! Formats a failure of the app in two ways: in full for the app's log, and with device data
+//! redacted for a crash report.
 
 use bytes::Bytes;
 
@@ -21,12 +21,13 @@ pub(crate) enum Failure {
     Process(String),
     /// Like `Process`, for a process that has sent its native stack before it ended.
     Signal(String, NativeStack),
-    /// The process was killed from outside, for example by the OOM killer. The app's own limits end a process in other
-    /// ways.
+    /// The process was killed from outside, for example by the OOM killer. The app's own limits end
+    /// a process in other ways.
     Killed(String),
 }
 
-/// A copy of an engine's native stack. It may hold device data, so only its function names may enter a report.
+/// A copy of an engine's native stack. It may hold device data, so only its function names may
+/// enter a report.
 #[derive(Debug, Clone)]
 pub struct NativeStack {
     pub snapshot: Snapshot,
@@ -57,14 +58,16 @@ impl ReportedFailure {
 }
 
 impl Failure {
-    /// A key for grouping failures of the same kind at the same source location. It omits the error message, which
-    /// varies with the data. A thrown value without a stack has only its redacted text to tell it from others.
+    /// A key for grouping failures of the same kind at the same source location. It omits the error
+    /// message, which varies with the data. A thrown value without a stack has only its redacted
+    /// text to tell it from others.
     pub(crate) fn grouping_key(&self, package: &Package) -> String {
         let Self::Call(cause, thrown) = self else {
             return self.describe(|_| String::new());
         };
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
-            // The interrupt can hit a loop at any instruction, so compare only the line of the innermost frame.
+            // The interrupt can hit a loop at any instruction, so compare only the line of the
+            // innermost frame.
             return format!(
                 "{cause:?} {:?}",
                 thrown
@@ -93,8 +96,8 @@ impl Failure {
             .chain(thrown.causes.first())
             .map(origin)
             .collect();
-        // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after the method has
-        // returned. Such a stack has no app frames, so compare the prelude's frames.
+        // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after
+        // the method has returned. Such a stack has no app frames, so compare the prelude's frames.
         let prelude_frames = thrown
             .stack
             .lines()
@@ -193,8 +196,8 @@ impl Failure {
             .unwrap_or(text)
     }
 
-    /// The error and its innermost source location. The text is not redacted, so it is only for callers who may read
-    /// data.
+    /// The error and its innermost source location. The text is not redacted, so it is only for
+    /// callers who may read data.
     pub(crate) fn summary_line(&self, package: &Package) -> String {
         let text = self.full_text(package);
         let location = text
@@ -209,8 +212,8 @@ impl Failure {
         parts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Redacts the failure and the log for a crash report. This searches the app's whole code for each string, so call
-    /// it on a blocking thread.
+    /// Redacts the failure and the log for a crash report. This searches the app's whole code for
+    /// each string, so call it on a blocking thread.
     pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> RedactedFailure {
         let source = package.source.as_ref();
         let backtrace = source

@@ -1,5 +1,6 @@
-//! Runs the app's active version on this node, and passes requests to it. The previous version serves until the new one
-//! has loaded. The host also proposes a rollback if a new version fails on this node.
+//! Runs the app's active version on this node, and passes requests to it. The previous version
+//! serves until the new one has loaded. The host also proposes a rollback if a new version fails on
+//! this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,18 +47,20 @@ use ringfort_runtime::{Runtime, worker};
 pub use crate::version::shared::{Api, NestedCaller};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one permit per block of this size in its request, so all open calls hold at most 32 MiB.
+/// A call takes one permit per block of this size in its request, so all open calls hold at most 32
+/// MiB.
 const BYTES_PER_PERMIT: usize = 8 << 10;
-/// The interval between health checks. It also limits how often a node proposes changes of the app's alarms, because
-/// each proposal is a command for the control group.
+/// The interval between health checks. It also limits how often a node proposes changes of the
+/// app's alarms, because each proposal is a command for the control group.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a start waits for the previous package, whose scripts open tabs may still request.
 const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// If all failures come from one device, no rollback happens until this long after the deployment. Calls from other
-/// devices may show meanwhile that the version works.
+/// If all failures come from one device, no rollback happens until this long after the deployment.
+/// Calls from other devices may show meanwhile that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
-/// The `AppFailing` alarm is based on the calls in the current and the previous period of this length.
+/// The `AppFailing` alarm is based on the calls in the current and the previous period of this
+/// length.
 const ALARM_PERIOD: Duration = Duration::from_secs(150);
 
 /// The version of the app that this node runs, with its call queues and health.
@@ -68,13 +71,15 @@ pub(crate) struct RunningApp {
     pub(crate) version: Option<Arc<Version>>,
     calls: Arc<Queues>,
     pub(crate) pages: Option<Arc<Pages>>,
-    /// The call and failure counts of the previous version, as the baseline for an automatic rollback.
+    /// The call and failure counts of the previous version, as the baseline for an automatic
+    /// rollback.
     before: Tallies,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
     pub(crate) last_period: Tally,
     /// Why the active version failed to start, and the time of that attempt.
     pub(crate) problem: Option<(String, Instant)>,
-    /// Why the running package would be rejected at its next start, for example because its key is no longer trusted.
+    /// Why the running package would be rejected at its next start, for example because its key is
+    /// no longer trusted.
     pub(crate) refusal: Option<String>,
 }
 
@@ -139,7 +144,8 @@ impl RunningApp {
             };
         }
 
-        // Console sessions are refused, because any page that an admin opens could otherwise call the app.
+        // Console sessions are refused, because any page that an admin opens could otherwise call
+        // the app.
         let is_program =
             || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
         if !caller.device.as_ref().map_or_else(is_program, |device| {
@@ -190,12 +196,14 @@ impl Host {
         }
     }
 
-    /// Sets the API that serves nested requests. It is built from the finished node, so the constructor cannot take it.
+    /// Sets the API that serves nested requests. It is built from the finished node, so the
+    /// constructor cannot take it.
     pub fn set_api(&self, api: Api) {
         *self.shared.api.write() = Some(api);
     }
 
-    /// Authorizes a caller before its request body is read, and returns the maximum body size in bytes.
+    /// Authorizes a caller before its request body is read, and returns the maximum body size in
+    /// bytes.
     pub fn admit(&self, caller: &Caller, head: &Parts) -> Result<usize, CallError> {
         if self.is_held() {
             return Err(CallError::NotRunning);
@@ -205,8 +213,8 @@ impl Host {
             .admit(caller, head.extensions.get(), head.uri.path())
     }
 
-    /// Whether a restore has put the app on hold until an admin starts it. A held app is still loaded, so that its
-    /// status can list the remaining setup steps.
+    /// Whether a restore has put the app on hold until an admin starts it. A held app is still
+    /// loaded, so that its status can list the remaining setup steps.
     pub fn is_held(&self) -> bool {
         self.control.state().sections.app_site.is_held
     }
@@ -239,8 +247,8 @@ impl Host {
         .is_err();
     }
 
-    /// Queues a request for the app's `fetch` handler. A handler that has started keeps running even if the returned
-    /// future is dropped. `claims` is the payload of a device's token.
+    /// Queues a request for the app's `fetch` handler. A handler that has started keeps running
+    /// even if the returned future is dropped. `claims` is the payload of a device's token.
     pub fn fetch(
         &self,
         caller: &Caller,
@@ -282,7 +290,8 @@ impl Host {
             identity,
             role,
             share: caller.share.clone(),
-            // Below format level 4, a retry may reach a release that gives all tokens the same idempotency keys.
+            // Below format level 4, a retry may reach a release that gives all tokens the same
+            // idempotency keys.
             token: caller
                 .token_identity()
                 .filter(|_| self.control.state().level() >= Level::FOUR),
@@ -329,7 +338,8 @@ impl Host {
             .ok()
     }
 
-    /// Follows deployments and monitors the app, until the stopping node has finished its last request.
+    /// Follows deployments and monitors the app, until the stopping node has finished its last
+    /// request.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.closing.begun() => {}
@@ -392,8 +402,8 @@ impl Host {
         );
     }
 
-    /// Verifies the running package's signature again after the settings have changed. Otherwise a site that has
-    /// removed the signing key would notice only at its next restart.
+    /// Verifies the running package's signature again after the settings have changed. Otherwise a
+    /// site that has removed the signing key would notice only at its next restart.
     async fn check_trust(&self) {
         let Some(package) = self.package() else {
             return;
@@ -404,7 +414,8 @@ impl Host {
             .await
             .err()
             .map(without_outcome);
-        // Notify only on a real change, because queue workers treat every notification as a new version.
+        // Notify only on a real change, because queue workers treat every notification as a new
+        // version.
         self.current.send_if_modified(|current| {
             std::mem::replace(&mut current.refusal, refusal) != current.refusal
         });
@@ -647,7 +658,8 @@ impl Host {
             .map(drop)
     }
 
-    /// The alarm changes that the app has made on this node and that are not yet in the control state.
+    /// The alarm changes that the app has made on this node and that are not yet in the control
+    /// state.
     pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
         let now_ms = self.cluster.time_ms();
         let mut own = self.shared.alarms.lock();
@@ -698,8 +710,8 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     Ok(())
 }
 
-/// The error message for code that fails to load. The code has not seen a request yet, so the message needs no
-/// redaction.
+/// The error message for code that fails to load. The code has not seen a request yet, so the
+/// message needs no redaction.
 pub(crate) fn load_error_message(failure: &Failure, package: &Package) -> String {
     let text = failure.full_text(package);
     let advice = if text.contains("could not load module 'node:") {

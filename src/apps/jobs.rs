@@ -1,5 +1,5 @@
-//! Runs the app's exported functions on behalf of tasks and sinks. Those features keep their own run histories, fencing
-//! tokens and parked events.
+//! Runs the app's exported functions on behalf of tasks and sinks. Those features keep their own
+//! run histories, fencing tokens and parked events.
 
 use std::sync::Arc;
 
@@ -82,8 +82,8 @@ impl AppJobs for Host {
     }
 }
 
-/// The export to run for a job. The running manifest takes precedence over the job's definition, because a rollback
-/// leaves the newer version's task and sink definitions in place.
+/// The export to run for a job. The running manifest takes precedence over the job's definition,
+/// because a rollback leaves the newer version's task and sink definitions in place.
 fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_named = |export: &&str| *export == job.export;
@@ -106,8 +106,8 @@ fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Turns a task's return value into a status message for its run history. Run histories are included in support
-/// bundles, so a string is kept only if it is a literal in the app's code.
+/// Turns a task's return value into a status message for its run history. Run histories are
+/// included in support bundles, so a string is kept only if it is a literal in the app's code.
 async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),

@@ -1,5 +1,6 @@
-//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds the app's [`manifest`] and code. [`deploy`]
-//! creates the resources that the app needs and activates it, and each node's [`host`] runs it in engine processes.
+//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds the app's [`manifest`]
+//! and code. [`deploy`] creates the resources that the app needs and activates it, and each node's
+//! [`host`] runs it in engine processes.
 
 use ringfort_engine::wire::{Content, ThrownError};
 use ringfort_runtime::error::NodeError;
@@ -39,8 +40,8 @@ fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))
 }
 
-/// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which the app's code
-/// controls.
+/// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which
+/// the app's code controls.
 pub fn fuzz_engine_output(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let map = first.starts_with('{').then(|| first.into());

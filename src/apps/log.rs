@@ -1,4 +1,5 @@
-//! The app's own log. It may contain device data, so each node keeps it only in memory, separate from the node's log.
+//! The app's own log. It may contain device data, so each node keeps it only in memory, separate
+//! from the node's log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +13,8 @@ use ringfort_base::{schema, sort};
 use ringfort_runtime::cluster::questions::Unanswered;
 
 const LINES_MAX: usize = 1000;
-/// The size limit of the log. The whole log fits into one message between nodes, even if JSON escapes every byte.
+/// The size limit of the log. The whole log fits into one message between nodes, even if JSON
+/// escapes every byte.
 const BYTES_MAX: usize = 256 << 10;
 /// The number of recent lines that a crash report or a support bundle includes.
 const REPORTED_LINES_MAX: usize = 30;
@@ -109,7 +111,8 @@ impl Log {
         let at = WallTime::now();
 
         let mut lines = self.0.lock();
-        // The first sequence number comes from the clock, so that numbers keep rising across a restart.
+        // The first sequence number comes from the clock, so that numbers keep rising across a
+        // restart.
         let number = lines
             .entries
             .back()

@@ -1,4 +1,5 @@
-//! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors name their line.
+//! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors
+//! name their line.
 
 pub mod web;
 
@@ -257,8 +258,8 @@ impl Manifest {
         )
     }
 
-    /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the sinks that the app
-    /// consumes.
+    /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the
+    /// sinks that the app consumes.
     pub(crate) fn job_names(&self) -> BTreeSet<String> {
         let consumers = self
             .sinks
@@ -316,8 +317,9 @@ impl Manifest {
         self.sinks.values().filter_map(|sink| export_of(&sink.to))
     }
 
-    /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can reject a value
-    /// permanently are excluded, because an undeliverable put would block the stored object.
+    /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can
+    /// reject a value permanently are excluded, because an undeliverable put would block the stored
+    /// object.
     pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
         self.buckets.get(bucket).is_some_and(|it| {
             matches!(
@@ -610,8 +612,8 @@ impl Manifest {
     }
 }
 
-/// Prefixes an error with the line and path of its entry. The API's errors start with the name of the invalid field, so
-/// the first word of `why` can narrow the line down.
+/// Prefixes an error with the line and path of its entry. The API's errors start with the name of
+/// the invalid field, so the first word of `why` can narrow the line down.
 fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
     let why = without_outcome(why);
     let document = Document::parse(text).ok();

@@ -1,5 +1,5 @@
-//! Converts between HTTP and the engine's messages. Apps share the console's origin and the node's connections, so some
-//! headers are filtered out.
+//! Converts between HTTP and the engine's messages. Apps share the console's origin and the node's
+//! connections, so some headers are filtered out.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -7,7 +7,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use crate::served;
 use ringfort_engine::wire::Content;
 
-/// Marks a response from an external server, to distinguish it from an error that the node generated.
+/// Marks a response from an external server, to distinguish it from an error that the node
+/// generated.
 pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringfort-server");
 /// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
@@ -19,7 +20,8 @@ pub(crate) struct ServerFailure {
     pub(crate) outage: Option<String>,
 }
 
-/// The most headers in a message from the app. More would be slow to parse, and devices could not read them.
+/// The most headers in a message from the app. More would be slow to parse, and devices could not
+/// read them.
 const HEADERS_MAX: usize = 128;
 
 fn is_credential(name: &str) -> bool {
@@ -67,8 +69,8 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Parses the headers that the app has set. Credentials, such as a token that a server has issued, are kept only in
-/// requests to an external server.
+/// Parses the headers that the app has set. Credentials, such as a token that a server has issued,
+/// are kept only in requests to an external server.
 pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<HeaderMap> {
     // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);
@@ -109,7 +111,8 @@ pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<
     Some(response)
 }
 
-/// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under `/v1/`.
+/// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under
+/// `/v1/`.
 pub(crate) fn request_from_engine(
     method: &str,
     path: &str,

@@ -1,5 +1,5 @@
-//! One node's in-memory statistics about stored objects. A failed call does not write the object's row, so its error is
-//! kept here for operators.
+//! One node's in-memory statistics about stored objects. A failed call does not write the object's
+//! row, so its error is kept here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

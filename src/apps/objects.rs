@@ -1,9 +1,10 @@
-//! Routes a call of a stored object to its first owner: the first reachable node among the replicas of its key. That
-//! node runs each object's calls one at a time (ADR 39). The routing only avoids write conflicts, so a call that
-//! certainly had no effect can move on to the next node.
+//! Routes a call of a stored object to its first owner: the first reachable node among the replicas
+//! of its key. That node runs each object's calls one at a time (ADR 39). The routing only avoids
+//! write conflicts, so a call that certainly had no effect can move on to the next node.
 //!
-//! A stored object is an instance of one of the app's classes, whose state is kept in one row. A turn is one call or
-//! timer run of it. Its puts are its writes to other buckets, which are committed in the row and delivered afterwards.
+//! A stored object is an instance of one of the app's classes, whose state is kept in one row. A
+//! turn is one call or timer run of it. Its puts are its writes to other buckets, which are
+//! committed in the row and delivered afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,20 +58,22 @@ pub mod list;
 mod timers;
 pub mod view;
 
-/// The size limit of a call's request body: the argument together with the class, id and method names.
+/// The size limit of a call's request body: the argument together with the class, id and method
+/// names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
 /// The size limit of a call's idempotency key, `once`. It is large enough for any job id.
 const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The most calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
-/// Limits the calls that start at this node. Each takes one permit, and another for every [`BYTES_PER_PERMIT`] of its
-/// argument. The limit leaves half of a peer connection's request slots for the Paxos votes that the calls wait for.
+/// Limits the calls that start at this node. Each takes one permit, and another for every
+/// [`BYTES_PER_PERMIT`] of its argument. The limit leaves half of a peer connection's request slots
+/// for the Paxos votes that the calls wait for.
 const CALL_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The most turns that run concurrently. Each turn holds its object's row in memory.
 const TURNS_MAX: usize = 256;
-/// The total size of the states and arguments of all running methods. Parsed JSON takes up to fifty times its size in
-/// the engine's heap.
+/// The total size of the states and arguments of all running methods. Parsed JSON takes up to fifty
+/// times its size in the engine's heap.
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
 /// How long an owner waits to switch to the app revision of the node that forwarded a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -90,7 +93,8 @@ pub struct Objects {
     queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
     permits: Semaphore,
     turns: Semaphore,
-    /// Visitors' calls that wait for an object or run. They leave most turns, and most of each queue, to others.
+    /// Visitors' calls that wait for an object or run. They leave most turns, and most of each
+    /// queue, to others.
     visitor_calls: Arc<Semaphore>,
     visitor_permits: Semaphore,
     inputs: Semaphore,
@@ -148,8 +152,8 @@ impl Objects {
         }
     }
 
-    /// Calls a method of a stored object, and returns its result as JSON. The bytes that it writes are charged to the
-    /// calling device's write quota.
+    /// Calls a method of a stored object, and returns its result as JSON. The bytes that it writes
+    /// are charged to the calling device's write quota.
     pub async fn call(
         self: &Arc<Self>,
         caller: &Caller,
@@ -191,7 +195,8 @@ impl Objects {
                     reason: format!("it has 1 to {ONCE_KEY_BYTES_MAX} bytes"),
                 });
             }
-            // A queue worker outside the app identifies its job by passing the job's id as the `once` key.
+            // A queue worker outside the app identifies its job by passing the job's id as the
+            // `once` key.
             if !caller.is_app() {
                 job = once
                     .as_deref()
@@ -222,8 +227,9 @@ impl Objects {
         });
         let mut answer = self.route(&key, &call).await;
 
-        // The object's undelivered puts may be waiting for this very job to free space in its queue, so refusing the
-        // job could deadlock. Retry with the job attached, and on this node, because a forwarded call cannot carry it.
+        // The object's undelivered puts may be waiting for this very job to free space in its
+        // queue, so refusing the job could deadlock. Retry with the job attached, and on this node,
+        // because a forwarded call cannot carry it.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
             && Box::pin(self.job_queues.may_block_puts(&job))
                 .await
@@ -394,8 +400,8 @@ impl Objects {
         Err(refusal)
     }
 
-    /// Whether `package` may no longer be the active version. During a deployment, other nodes can migrate objects
-    /// before this node has switched.
+    /// Whether `package` may no longer be the active version. During a deployment, other nodes can
+    /// migrate objects before this node has switched.
     async fn may_be_outdated(&self, package: Option<PackageId>) -> bool {
         self.control.group.catch_up().await.is_err()
             || self
@@ -433,8 +439,8 @@ impl Objects {
         }
     }
 
-    /// Runs a call that a node at this app revision has forwarded. It waits for that revision first, so that a new
-    /// handler never calls an old version of a method.
+    /// Runs a call that a node at this app revision has forwarded. It waits for that revision
+    /// first, so that a new handler never calls an old version of a method.
     pub async fn handle_forwarded_call(
         self: &Arc<Self>,
         revision: u64,
@@ -466,7 +472,8 @@ impl Objects {
         }
     }
 
-    /// Runs a call on this node. The turn gets its own task, because it continues after it has sent the response.
+    /// Runs a call on this node. The turn gets its own task, because it continues after it has sent
+    /// the response.
     async fn run_here(
         self: &Arc<Self>,
         key: IndexKey,

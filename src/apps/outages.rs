@@ -12,7 +12,8 @@ use ringfort_proto::resource::ResourceKind;
 
 /// A server's restart raises no alarm.
 const ALARM_AFTER: Duration = Duration::from_secs(30);
-/// A waiting job runs at least every 30 s, but on any machine. Without a run here, the outage may be over.
+/// A waiting job runs at least every 30 s, but on any machine. Without a run here, the outage may
+/// be over.
 const ALARM_LASTS: Duration = Duration::from_secs(150);
 
 /// By server.

@@ -28,8 +28,8 @@ use ringfort_runtime::signature::{self, SignatureStatus};
 
 pub const WEB_DIRECTORY: &str = "web";
 pub const UNPACKED_BYTES_MAX: usize = 32 << 20;
-/// This context is signed together with the content, so that no other file that the vendor has signed is accepted as an
-/// app.
+/// This context is signed together with the content, so that no other file that the vendor has
+/// signed is accepted as an app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
 const NOT_A_PACKAGE_MESSAGE: &str = "this file is no package of `ringfort app pack`";
 pub const TOO_LARGE_MESSAGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
@@ -58,7 +58,8 @@ pub fn archive_path(file: &str) -> String {
     format!("files/{file}")
 }
 
-/// Builds a package, and signs it if `key` is given. The same entries and key always give the same bytes.
+/// Builds a package, and signs it if `key` is given. The same entries and key always give the same
+/// bytes.
 pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     for (path, bytes) in entries {
@@ -82,8 +83,8 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 }
 
 impl Package {
-    /// Whether this version may be rolled back automatically. Only an admin may reopen a path, which this version may have
-    /// closed for its safety.
+    /// Whether this version may be rolled back automatically. Only an admin may reopen a path,
+    /// which this version may have closed for its safety.
     pub(crate) fn can_fall_back_to(&self, previous: &Self) -> bool {
         previous.source.is_some() && opened_path(&self.manifest, &previous.manifest).is_none()
     }
@@ -97,7 +98,8 @@ impl Package {
         self
     }
 
-    /// Unpacks a package, and verifies its signature before parsing its files. Call this on a blocking thread.
+    /// Unpacks a package, and verifies its signature before parsing its files. Call this on a
+    /// blocking thread.
     pub fn open(bytes: Bytes, trust: &TrustPolicy) -> Result<Self, String> {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
@@ -175,7 +177,8 @@ impl Package {
     }
 }
 
-/// Returns the innermost gzip file and its content. A package may have been compressed again in transit.
+/// Returns the innermost gzip file and its content. A package may have been compressed again in
+/// transit.
 fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
     if compressed::is_tar(&bytes) {
         return Err("this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
@@ -207,7 +210,8 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
     Err(NOT_A_PACKAGE_MESSAGE.to_owned())
 }
 
-/// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are allowed.
+/// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are
+/// allowed.
 fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, String> {
     let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
     let why = match signature.map_err(|error| error.to_string())? {

@@ -1,4 +1,5 @@
-//! The static files of the app's pages, prepared for serving from memory, and the rules that map a path to a file.
+//! The static files of the app's pages, prepared for serving from memory, and the rules that map a
+//! path to a file.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -104,7 +105,8 @@ impl Pages {
             };
         }
 
-        // A public path must reveal neither a private index, nor a file that was private in its own version.
+        // A public path must reveal neither a private index, nor a file that was private in its own
+        // version.
         let found = if is_navigation {
             let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
             directories.find_map(|directory| {
@@ -134,7 +136,8 @@ impl Pages {
 }
 
 impl VersionFiles {
-    /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has no pages.
+    /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has
+    /// no pages.
     pub(crate) fn prepare(package: &Package) -> io::Result<Option<Self>> {
         let Some(section) = package.manifest.web.clone() else {
             return Ok(None);
@@ -160,7 +163,8 @@ impl VersionFiles {
 }
 
 impl Asset {
-    /// Whether an open tab may still load this file. A document that a new version has withdrawn must be gone.
+    /// Whether an open tab may still load this file. A document that a new version has withdrawn
+    /// must be gone.
     fn is_part_of_page(&self) -> bool {
         let types = [
             "text/javascript",

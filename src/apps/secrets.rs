@@ -41,7 +41,8 @@ pub struct AppSecret {
     pub is_set: bool,
 }
 
-/// Sets or removes a secret. The manifest need not declare it yet, so that a site can prepare for the next version.
+/// Sets or removes a secret. The manifest need not declare it yet, so that a site can prepare for
+/// the next version.
 pub async fn set(
     control: &Control,
     caller: &Caller,
@@ -88,13 +89,14 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
     names.into_iter().map(view).collect()
 }
 
-/// Hides secrets in the texts that one process logs or throws. It remembers replaced values, because the process may
-/// still hold them, and they are often still valid.
+/// Hides secrets in the texts that one process logs or throws. It remembers replaced values,
+/// because the process may still hold them, and they are often still valid.
 #[derive(Default)]
 pub(crate) struct Mask {
     /// Oldest first.
     values: Vec<Secret>,
-    /// Each line of each value, also as JSON. Longest first, because one secret may contain another.
+    /// Each line of each value, also as JSON. Longest first, because one secret may contain
+    /// another.
     patterns: Vec<String>,
 }
 
@@ -123,7 +125,8 @@ impl Mask {
 
     pub(crate) fn apply(&self, text: &str) -> String {
         self.patterns.iter().fold(text.to_owned(), |text, pattern| {
-            // The engine cuts a long text at its end, and `console.log` cuts each nested string before an ellipsis.
+            // The engine cuts a long text at its end, and `console.log` cuts each nested string
+            // before an ellipsis.
             let text = text.replace(pattern, MASK);
             Vec::from_iter(
                 text.split(ELLIPSIS)

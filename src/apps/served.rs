@@ -1,4 +1,5 @@
-//! Responses whose body the node supplies after the handler's call has ended: those of `ctx.live` and `ctx.file`.
+//! Responses whose body the node supplies after the handler's call has ended: those of `ctx.live`
+//! and `ctx.file`.
 
 use bytes::Bytes;
 use http::{HeaderName, Response, StatusCode};
@@ -6,8 +7,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::manifest::Manifest;
 
-/// Carries `KIND/BUCKET/KEY` from `prelude/served.js`. It is removed from everything that the app receives, so a
-/// handler that passes foreign headers on cannot be made to set it.
+/// Carries `KIND/BUCKET/KEY` from `prelude/served.js`. It is removed from everything that the app
+/// receives, so a handler that passes foreign headers on cannot be made to set it.
 pub(crate) const HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
 
 /// An extension of the handler's response.

@@ -1,5 +1,6 @@
-//! Implements `ctx.fetch`, the app's requests to external servers. The manifest names a server, an admin sets its
-//! address and secret, and the machine owner allows its host. The app never sees the secret.
+//! Implements `ctx.fetch`, the app's requests to external servers. The manifest names a server, an
+//! admin sets its address and secret, and the machine owner allows its host. The app never sees the
+//! secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +38,8 @@ use ringfort_runtime::outcomes::{Outcome, Outcomes};
 use ringfort_runtime::settings::Configuration;
 
 const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
-/// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink consumer, so that the app
-/// can still catch the error.
+/// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink
+/// consumer, so that the app can still catch the error.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
 const JOB_TIMEOUT: Duration = Duration::from_secs(25);
 /// With these a server, or its proxy, says that it cannot take the request now.
@@ -50,8 +51,8 @@ const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 pub struct Address {
     /// The base URL, to which the app's request paths are appended.
     pub url: String,
-    /// The header that carries the new secret. The default is `Authorization`, in which a secret without spaces is sent
-    /// as a bearer token.
+    /// The header that carries the new secret. The default is `Authorization`, in which a secret
+    /// without spaces is sent as a bearer token.
     pub header: Option<String>,
     /// Null keeps the stored secret if the URL is unchanged. An empty string removes the secret.
     pub secret: Option<Secret>,
@@ -94,8 +95,8 @@ impl Servers {
         }
     }
 
-    /// Sets or removes a server's address. The manifest need not declare the server yet, so that an admin can prepare
-    /// for the next version.
+    /// Sets or removes a server's address. The manifest need not declare the server yet, so that an
+    /// admin can prepare for the next version.
     pub async fn set(
         &self,
         caller: &Caller,
@@ -484,7 +485,8 @@ fn readable(response: Response<Bytes>) -> Result<Response<Bytes>, FetchError> {
     }
 }
 
-/// The audit text for a new address. A path may be a secret, so the text only says that there is one, or that it changes.
+/// The audit text for a new address. A path may be a secret, so the text only says that there is
+/// one, or that it changes.
 fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
     let path = |server: &Server| {
         server
@@ -528,7 +530,8 @@ fn incomplete_response(why: String) -> FetchError {
     (504, "server_unfinished", why)
 }
 
-/// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server decodes it.
+/// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server
+/// decodes it.
 fn stays_under_base_url(path: &str) -> bool {
     let plain = path
         .split('?')

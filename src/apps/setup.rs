@@ -1,5 +1,6 @@
-//! Plans the control commands that create the resources which a manifest declares. Each command is tried on a copy of
-//! the control state, so a manifest that would fail halfway is refused before the first step. No step deletes anything.
+//! Plans the control commands that create the resources which a manifest declares. Each command is
+//! tried on a copy of the control state, so a manifest that would fail halfway is refused before
+//! the first step. No step deletes anything.
 
 use std::fmt::Display;
 
@@ -38,8 +39,8 @@ pub(crate) struct Setup<'p> {
     pub(crate) notes: Vec<String>,
 }
 
-/// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by planning against an empty
-/// cluster.
+/// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by
+/// planning against an empty cluster.
 pub fn check(package: &Package) -> Result<(), String> {
     Setup::plan(package, None, &State::default(), 1).map(drop)
 }
@@ -61,7 +62,8 @@ impl<'p> Setup<'p> {
             steps: Vec::new(),
             notes: Vec::new(),
         };
-        // A step that needs a higher level raises it. `app pack` plans against an empty state, which has none.
+        // A step that needs a higher level raises it. `app pack` plans against an empty state,
+        // which has none.
         setup.state.sections.format = Level::NEWEST.format();
 
         for (name, bucket) in &manifest.buckets {
@@ -198,8 +200,8 @@ impl<'p> Setup<'p> {
         )
     }
 
-    /// Applies a command to the copy of the state, and adds it as a step if it changes anything. `path` is the manifest
-    /// entry to name in an error.
+    /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
+    /// `path` is the manifest entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
         let description = command.in_words_at(&self.state);
         if self
@@ -246,8 +248,8 @@ impl<'p> Setup<'p> {
             .map(|(field, _)| field.clone());
         let class = bucket.class;
 
-        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep their current
-        // values.
+        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep
+        // their current values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let known = self.state.buckets.get(name).map(|known| &known.definition);
         let partition_by = if known.is_none() {
@@ -301,8 +303,8 @@ impl<'p> Setup<'p> {
         }))
     }
 
-    /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor has dropped from the
-    /// manifest are removed.
+    /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor
+    /// has dropped from the manifest are removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
         let known = self

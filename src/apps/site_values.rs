@@ -1,7 +1,8 @@
 //! Keeps what an admin has changed at this site when a package is applied.
 //!
-//! A value is the site's own if it differs from the manifest that was applied last. It stays, unless the new manifest
-//! changes it too. An address stays even then, because a vendor cannot know it.
+//! A value is the site's own if it differs from the manifest that was applied last. It stays,
+//! unless the new manifest changes it too. An address stays even then, because a vendor cannot know
+//! it.
 
 use ringfort_base::units;
 use ringfort_proto::app::export_of;
@@ -288,7 +289,8 @@ impl<'s> SiteValues<'s> {
             merged.from.clone_from(&site.from);
         }
 
-        // These belong to the file. If its address stays, so do the site's changes of them, whatever the new manifest says.
+        // These belong to the file. If its address stays, so do the site's changes of them,
+        // whatever the new manifest says.
         let of_file = [&site, &old, if keeps_address { &old } else { &new }];
         self.merge((&owner, "`bucket`"), of_file, &mut merged.bucket, |it| {
             &it.bucket
@@ -415,7 +417,8 @@ impl<'s> SiteValues<'s> {
         merged
     }
 
-    /// Existing buckets and a longer `keep` always stay, because dropping them would delete logged changes.
+    /// Existing buckets and a longer `keep` always stay, because dropping them would delete logged
+    /// changes.
     pub(crate) fn sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
         let Ok(known) = self.state.sink(name) else {
             return declared.clone();

@@ -1,5 +1,6 @@
-//! An app's source code. This module maps stack traces to the vendor's files. It also redacts reports, by
-//! distinguishing strings that appear in the code from text that may come from a device.
+//! An app's source code. This module maps stack traces to the vendor's files. It also redacts
+//! reports, by distinguishing strings that appear in the code from text that may come from a
+//! device.
 //!
 //! The prelude is Ringfort's own JavaScript, which the engine loads with the app's code.
 
@@ -27,8 +28,8 @@ const BUILT_IN_ERRORS: [&str; 9] = [
     "TypeError",
     "URIError",
 ];
-/// Error messages of QuickJS and of the prelude that are safe to report, as the text before and after their variable
-/// part.
+/// Error messages of QuickJS and of the prelude that are safe to report, as the text before and
+/// after their variable part.
 const KNOWN_MESSAGES: [(&str, &str); 15] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),
@@ -102,8 +103,8 @@ impl Source {
         })
     }
 
-    /// Formats a frame's position in the vendor's files. QuickJS counts lines and columns from 1, and source maps from
-    /// 0.
+    /// Formats a frame's position in the vendor's files. QuickJS counts lines and columns from 1,
+    /// and source maps from 0.
     fn location(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
         let Some(map) = &self.map else {
             return format!("{}:{line}:{column}", self.name);
@@ -122,7 +123,8 @@ impl Source {
         }
     }
 
-    /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps count.
+    /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps
+    /// count.
     fn utf16_column(&self, line: u32, bytes: u32) -> u32 {
         let rest = self
             .line_starts
@@ -142,7 +144,8 @@ impl Source {
         }
     }
 
-    /// Rewrites the stack traces in `text` to positions in the vendor's files, and drops the prelude's frames.
+    /// Rewrites the stack traces in `text` to positions in the vendor's files, and drops the
+    /// prelude's frames.
     pub(crate) fn map_stack_traces(&self, text: &str) -> String {
         if !text.contains("\n    at ") {
             return text.to_owned();
@@ -161,8 +164,8 @@ impl Source {
         lines.map(translate).collect::<Vec<_>>().join("\n")
     }
 
-    /// The app's stack frames, redacted for a crash report. A function's name can come from data, so it is kept only if
-    /// it appears in the code.
+    /// The app's stack frames, redacted for a crash report. A function's name can come from data,
+    /// so it is kept only if it appears in the code.
     pub(crate) fn redacted_frames(&self, stack: &str) -> Vec<String> {
         let frames = stack
             .lines()
@@ -207,7 +210,8 @@ impl Source {
             Some(format!("{before}{shown}{after}"))
         });
 
-        // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail may quote a key.
+        // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail
+        // may quote a key.
         let is_code = |code: &&str| {
             class == Some("RingfortError")
                 && code
@@ -238,7 +242,8 @@ impl Source {
         )
     }
 
-    /// The members of a thrown object, which arrives as JSON, as far as the code has both their names and their values.
+    /// The members of a thrown object, which arrives as JSON, as far as the code has both their
+    /// names and their values.
     fn redacted_object(&self, json: &str) -> Option<String> {
         const MEMBERS_MAX: usize = 8;
 
@@ -254,8 +259,8 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// The constant parts of the literal that built `message`, at one of the innermost frames. They tell apart the errors
-    /// of one function, whose line numbers a fingerprint ignores.
+    /// The constant parts of the literal that built `message`, at one of the innermost frames. They
+    /// tell apart the errors of one function, whose line numbers a fingerprint ignores.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // The first frame of a class of errors is its constructor.
         stack
@@ -268,8 +273,8 @@ impl Source {
             })
     }
 
-    /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere substring could be a
-    /// device's short id.
+    /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere
+    /// substring could be a device's short id.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));

@@ -1,5 +1,5 @@
-//! What operators see of the app: its status and log from all nodes, its metrics and alarms, and its section of a
-//! support bundle.
+//! What operators see of the app: its status and log from all nodes, its metrics and alarms, and
+//! its section of a support bundle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,13 +35,13 @@ use ringfort_runtime::worker;
 
 /// How long a status request waits for this node to finish loading a new version.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The grace period before an alarm is raised. A machine that has just joined needs time to fetch the package, and an
-/// external server may be briefly down.
+/// The grace period before an alarm is raised. A machine that has just joined needs time to fetch
+/// the package, and an external server may be briefly down.
 const ALARM_GRACE_MS: u64 = 10_000;
 /// How long the alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
-/// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so occasional failures are
-/// normal.
+/// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so
+/// occasional failures are normal.
 const JOB_FAILURES_ALARM_MIN: u64 = 10;
 /// The alarm about failing jobs ends this long after the last failure.
 const JOB_FAILURE_ALARM_DURATION: Duration = Duration::from_secs(10 * 60);
@@ -249,7 +249,8 @@ impl Host {
         }
     }
 
-    /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in `state`.
+    /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in
+    /// `state`.
     pub(crate) async fn machine_statuses(
         &self,
         state: &State,
@@ -385,7 +386,8 @@ impl Host {
         differences
     }
 
-    /// The names of the raised alarms, including local changes that are not yet in the control state.
+    /// The names of the raised alarms, including local changes that are not yet in the control
+    /// state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut all = app.alarms.clone();
         all.extend(self.unpublished_alarms(app));

@@ -1,5 +1,5 @@
-//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data directory, so that
-//! it can start the app without a quorum.
+//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data
+//! directory, so that it can start the app without a quorum.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -53,7 +53,8 @@ impl PackageStore {
         }
     }
 
-    /// Records a package's buckets in the control state, which then refuses their removal. It raises no format level.
+    /// Records a package's buckets in the control state, which then refuses their removal. It
+    /// raises no format level.
     pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
@@ -154,8 +155,8 @@ impl PackageStore {
         }
     }
 
-    /// Writes a package to the local cache. A failure is only logged, because a full disk must not keep the app from
-    /// running.
+    /// Writes a package to the local cache. A failure is only logged, because a full disk must not
+    /// keep the app from running.
     async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
         let dir = self.cache.clone();
         let doing = "caching a package";
@@ -172,7 +173,8 @@ impl PackageStore {
         }
     }
 
-    /// Returns a predicate that decides from a package's file name and modification time whether it can be deleted.
+    /// Returns a predicate that decides from a package's file name and modification time whether it
+    /// can be deleted.
     fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
         let used = sections

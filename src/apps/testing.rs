@@ -1,4 +1,5 @@
-//! Runs a vendor's tests in the engine, each in a process of its own. `prelude/testing.js` is their API.
+//! Runs a vendor's tests in the engine, each in a process of its own. `prelude/testing.js` is their
+//! API.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ pub struct TestResult {
     pub log: Vec<String>,
 }
 
-/// Lists the tests in `file`, a package that combines the app's manifest with the code of one test file.
+/// Lists the tests in `file`, a package that combines the app's manifest with the code of one test
+/// file.
 pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
     let shared = HostServices {
         runs_tests: true,

@@ -1,5 +1,6 @@
-//! One version of the app on this node. The engine processes of a role share one call queue, so calls simply wait while
-//! a process is replaced. When the queue's last sender is dropped, the processes finish their calls and exit.
+//! One version of the app on this node. The engine processes of a role share one call queue, so
+//! calls simply wait while a process is replaced. When the queue's last sender is dropped, the
+//! processes finish their calls and exit.
 //!
 //! A role is a kind of work, such as request handlers or queue workers; see [`Role`].
 
@@ -46,19 +47,21 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The most replaced processes of one role that may still be finishing their jobs. It also limits the jobs that run in
-/// isolation. Each such process may hold a full heap.
+/// The most replaced processes of one role that may still be finishing their jobs. It also limits
+/// the jobs that run in isolation. Each such process may hold a full heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// After a speculative method has exceeded a limit, methods run only on confirmed rows for this long. Otherwise each
-/// stale row could cost a process.
+/// After a speculative method has exceeded a limit, methods run only on confirmed rows for this
+/// long. Otherwise each stale row could cost a process.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
-/// The most distinct failures of one version that get a crash report. More would evict the node's own reports.
+/// The most distinct failures of one version that get a crash report. More would evict the node's
+/// own reports.
 pub(crate) const CRASH_REPORTS_MAX: usize = 16;
-/// A response header with the app's version. It distinguishes the app's responses from errors that the node generated.
+/// A response header with the app's version. It distinguishes the app's responses from errors that
+/// the node generated.
 const APP_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
@@ -66,8 +69,8 @@ pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// The call queue of each role. Empty for a package without code.
 pub(crate) type Queues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// One tally for calls and one for timers. In a single tally, a failing device and its own object would count as two
-/// senders, and could cause a rollback.
+/// One tally for calls and one for timers. In a single tally, a failing device and its own object
+/// would count as two senders, and could cause a rollback.
 pub(crate) type Tallies = [Tally; 2];
 
 pub(crate) struct Version {
@@ -87,7 +90,8 @@ pub(crate) struct Version {
     isolated: Arc<Semaphore>,
 }
 
-/// This node's counters for one version, which feed the status, the alarms and the automatic rollback.
+/// This node's counters for one version, which feed the status, the alarms and the automatic
+/// rollback.
 #[derive(Default)]
 pub(crate) struct VersionStats {
     has_visitors: bool,
@@ -103,7 +107,8 @@ pub(crate) struct VersionStats {
     pub(crate) pids: BTreeSet<u32>,
     /// By [`Failure::grouping_key`].
     pub(crate) failures: BTreeMap<String, ReportedFailure>,
-    /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
+    /// Counts of job failures that get no crash report, because the app may not be at fault. The
+    /// key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
     pub(crate) uses: Uses,
     /// The secrets that a call has read while they were not set.
@@ -113,15 +118,15 @@ pub(crate) struct VersionStats {
 }
 
 impl VersionStats {
-    /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must not contain user
-    /// data.
+    /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must
+    /// not contain user data.
     pub(crate) fn count_unreported(&mut self, reason: String) {
         *self.unreported.entry(reason).or_default() += 1;
     }
 
-    /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail due to an external
-    /// server or one bad event, which a rollback does not fix. Visitors count only towards the alarm, or anybody could
-    /// undo a deployment.
+    /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail
+    /// due to an external server or one bad event, which a rollback does not fix. Visitors count
+    /// only towards the alarm, or anybody could undo a deployment.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [call_tally, timer_tally] = &mut self.total;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
@@ -148,7 +153,8 @@ impl Version {
             .documents
             .keys()
             .map(|name| format!("{}{name}", rights::DOCUMENT));
-        // An empty list of areas would grant access to all data, so always add one area that matches no bucket.
+        // An empty list of areas would grant access to all data, so always add one area that
+        // matches no bucket.
         let areas = manifest
             .buckets
             .keys()
@@ -189,7 +195,8 @@ impl Version {
         })
     }
 
-    /// Starts the engine processes, and returns their call queues once the first process of each role is ready.
+    /// Starts the engine processes, and returns their call queues once the first process of each
+    /// role is ready.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
         let manifest = &self.package.manifest;
         // One role uses at most half of the cores, so that the rest stay free for the store.
@@ -272,9 +279,9 @@ impl Version {
             self.record.lock().pids.insert(pid);
             self.record.lock().failing_starts.remove(&role);
 
-            // A process is replaced after it cancels a job, which may have left a lock behind. Queue workers postpone
-            // this while too many old processes are draining, because a job that then times out is rerun in isolation.
-            // Tasks and consumers have no such fallback.
+            // A process is replaced after it cancels a job, which may have left a lock behind.
+            // Queue workers postpone this while too many old processes are draining, because a job
+            // that then times out is rerun in isolation. Tasks and consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::Workers
                     || draining.iter().filter(|drain| !drain.is_finished()).count()
@@ -292,8 +299,8 @@ impl Version {
                 // Wait for the older process to exit, because each process may hold a full heap.
                 let _panic_is_reported = draining.remove(0).await;
             } else if draining.len() > EXTRA_PROCESSES_MAX {
-                // A job may run for a day, and new jobs must not wait for it. Abort the newest process, which has the
-                // least work to lose.
+                // A job may run for a day, and new jobs must not wait for it. Abort the newest
+                // process, which has the least work to lose.
                 draining.pop().iter().for_each(JoinHandle::abort);
             }
             tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(began.elapsed())).await;
@@ -394,7 +401,8 @@ impl Version {
         })
     }
 
-    /// Routes a nested request to the API or to an external server. It is not sent until the future is polled.
+    /// Routes a nested request to the API or to an external server. It is not sent until the future
+    /// is polled.
     fn route_nested_request(
         &self,
         work: &Work,
@@ -404,7 +412,8 @@ impl Version {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid = || Box::pin(future::ready(messages::invalid_request()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
-        // Methods may only read, because a run that loses a write conflict must have no side effects.
+        // Methods may only read, because a run that loses a write conflict must have no side
+        // effects.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid();
         }
@@ -462,7 +471,8 @@ impl Version {
         }
     }
 
-    /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless it only timed out.
+    /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless
+    /// it only timed out.
     fn bar_sender(&self, call: &Call, failure: &Failure) {
         let Some(device) = call
             .sender
@@ -488,8 +498,9 @@ impl Version {
             .is_none_or(|since| now >= since + SPECULATION_PAUSE)
     }
 
-    /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server
-    /// could not serve one of the call's requests; a failure then does not count towards a rollback.
+    /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or
+    /// an external server could not serve one of the call's requests; a failure then does not count
+    /// towards a rollback.
     pub(crate) fn finish_call(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (
             &mut outcome,
@@ -502,7 +513,8 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
-        // An uncaught error of a nested request does not count towards a rollback, but the call did not succeed.
+        // An uncaught error of a nested request does not count towards a rollback, but the call did
+        // not succeed.
         let result = match outcome {
             Err(CallError::Store { status: 429 })
                 if call.sender.is_some_and(is_number_of_visitor) =>
@@ -533,8 +545,8 @@ impl Version {
             .or_default()
             .record_call(has_failed, took);
 
-        // Skip status 500, which comes from a failed method whose own process reports the failure. Also skip abandoned
-        // jobs, because all their requests are refused.
+        // Skip status 500, which comes from a failed method whose own process reports the failure.
+        // Also skip abandoned jobs, because all their requests are refused.
         if let Err(CallError::Store { status }) = outcome
             && has_failed
             && status != 500
@@ -574,7 +586,8 @@ impl Version {
         self.record_machine_fault(failure);
     }
 
-    /// Records a failure that the machine caused. It counts towards the alarm, but not towards a rollback.
+    /// Records a failure that the machine caused. It counts towards the alarm, but not towards a
+    /// rollback.
     fn record_machine_fault(self: &Arc<Self>, failure: Failure) {
         self.record_failure(failure);
         let mut record = self.record.lock();

@@ -1,5 +1,5 @@
-//! Admits the users and visitors of the app's pages within their limits, and decides how long their streams stay open
-//! (ADR 51). `http::web` speaks to the browsers.
+//! Admits the users and visitors of the app's pages within their limits, and decides how long their
+//! streams stay open (ADR 51). `http::web` speaks to the browsers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -95,7 +95,8 @@ impl Web {
             .filter(|_| !self.host.is_held())
     }
 
-    /// Like [`Self::pages`], but first waits for a version that is loading. Another node may already serve its pages.
+    /// Like [`Self::pages`], but first waits for a version that is loading. Another node may
+    /// already serve its pages.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
         // Unlike a device's call, this does not ask the leader: anybody can send the request.
         self.control
@@ -111,8 +112,8 @@ impl Web {
         current.pages.clone().ok_or(CallError::NoApp)
     }
 
-    /// Counts one call, and returns the caller's share. A call beyond the rate waits, because a browser does not retry
-    /// an image. The error is the number of seconds after which to retry.
+    /// Counts one call, and returns the caller's share. A call beyond the rate waits, because a
+    /// browser does not retry an image. The error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, volume) = match caller {
             WebCaller::User { id, .. } => (Owner::user(id), USER_VOLUME),
@@ -139,7 +140,8 @@ impl Web {
         Ok(share)
     }
 
-    /// Whether the facts on which the handler has decided still hold. The stream checks the credential itself.
+    /// Whether the facts on which the handler has decided still hold. The stream checks the
+    /// credential itself.
     pub fn is_valid(&self, grant: &LiveGrant, caller: &Caller) -> bool {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups

@@ -1,6 +1,6 @@
-//! Takes jobs from the app's queues, and passes each job to the exported function that the manifest names for its
-//! queue. Every node runs `at_once` workers for each such queue. A job uses up a try only when a worker reports that
-//! the job itself has failed.
+//! Takes jobs from the app's queues, and passes each job to the exported function that the manifest
+//! names for its queue. Every node runs `at_once` workers for each such queue. A job uses up a try
+//! only when a worker reports that the job itself has failed.
 
 mod attempt;
 mod dead;
@@ -34,7 +34,8 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node lets its running jobs continue.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The minimum and maximum retry delay after Ringfort or a server has refused one of a job's requests.
+/// The minimum and maximum retry delay after Ringfort or a server has refused one of a job's
+/// requests.
 const REFUSAL_DELAY_RANGE_MS: [u64; 2] = [1_000, 30_000];
 /// Keeps a worker from racing through a backlog that cannot run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
@@ -45,7 +46,8 @@ pub struct Workers {
     stopping: Stopping,
     queues: Arc<Queues>,
     host: Arc<Host>,
-    /// Each running job holds a read lock, so that shutdown can wait for all jobs by taking the write lock.
+    /// Each running job holds a read lock, so that shutdown can wait for all jobs by taking the
+    /// write lock.
     busy: tokio::sync::RwLock<()>,
 }
 
@@ -63,7 +65,8 @@ fn take_options() -> TakeOptions {
     }
 }
 
-/// Converts an outcome to a report for the queue. The error text is stored only in the job, so it needs no redaction.
+/// Converts an outcome to a report for the queue. The error text is stored only in the job, so it
+/// needs no redaction.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
     let [least_ms, most_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {
@@ -74,7 +77,8 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
             delay_ms: least_ms,
         },
         Err(AttemptError::Refused(reason)) => {
-            // A refusal does not raise the job's try count, so the back-off grows with the job's age instead.
+            // A refusal does not raise the job's try count, so the back-off grows with the job's
+            // age instead.
             let age_ms =
                 time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer {
@@ -97,8 +101,8 @@ impl Workers {
         }
     }
 
-    /// Starts the workers that the manifest declares. A worker outlives a deployment, so that its job can finish, and
-    /// idles while the current manifest does not need it.
+    /// Starts the workers that the manifest declares. A worker outlives a deployment, so that its
+    /// job can finish, and idles while the current manifest does not need it.
     pub async fn run(self: Arc<Self>) {
         let mut switched = self.host.current.subscribe();
         let mut started = BTreeMap::<_, JoinHandle<()>>::new();
@@ -182,7 +186,8 @@ impl Workers {
         }
     }
 
-    /// Whether this node should take no jobs for now, for example because the app is on hold or has failed to load.
+    /// Whether this node should take no jobs for now, for example because the app is on hold or has
+    /// failed to load.
     fn is_on_standby(&self) -> bool {
         let has_problem = self.host.current.borrow().problem.is_some();
         has_problem

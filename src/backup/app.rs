@@ -1,4 +1,5 @@
-//! Saves and restores the app's package. The buckets and tasks that the app has created are saved like any others.
+//! Saves and restores the app's package. The buckets and tasks that the app has created are saved
+//! like any others.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,13 +17,14 @@ use ringfort_runtime::error::NodeError;
 /// Bytes of the package per line of the backup, before base64.
 const LINE_BYTES: usize = 64 * 1024;
 
-/// Access to app packages. This is a trait because the crate `apps`, which implements it, depends on this crate.
+/// Access to app packages. This is a trait because the crate `apps`, which implements it, depends
+/// on this crate.
 pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Fails unless this machine may run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Deploys the package and returns true. Returns false if the cluster already has a different package, which it
-    /// keeps.
+    /// Deploys the package and returns true. Returns false if the cluster already has a different
+    /// package, which it keeps.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

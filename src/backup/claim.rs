@@ -1,5 +1,5 @@
-//! Closes the target buckets to clients during a restore attempt, and opens them as they are filled.
-//! `proto::control::restore` has the rules.
+//! Closes the target buckets to clients during a restore attempt, and opens them as they are
+//! filled. `proto::control::restore` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or a dead node within
-/// this time.
+/// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or
+/// a dead node within this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
 /// How long a restore in place waits for other machines to close the bucket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,17 +62,19 @@ impl Backups {
     }
 }
 
-/// The right to fill the target buckets of a restore. If the claim is dropped before [`Claim::finish`], the unfinished
-/// buckets stay closed and an alarm is raised.
+/// The right to fill the target buckets of a restore. If the claim is dropped before
+/// [`Claim::finish`], the unfinished buckets stay closed and an alarm is raised.
 pub(super) struct Claim {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
-    /// The name of the marker bucket that records this restore in the control state. `None` for [`Start::Unrecorded`].
+    /// The name of the marker bucket that records this restore in the control state. `None` for
+    /// [`Start::Unrecorded`].
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,
-    /// The existing bucket whose place the target takes at the end. It is closed too, but never written.
+    /// The existing bucket whose place the target takes at the end. It is closed too, but never
+    /// written.
     pub(super) replaced: Option<String>,
     /// Whether an earlier attempt has restored the definitions, and all buckets except `leftovers`.
     pub(super) is_resumed: bool,
@@ -85,7 +87,8 @@ impl Drop for Claim {
 }
 
 impl Claim {
-    /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill them.
+    /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill
+    /// them.
     pub(super) async fn acquire(
         backups: &Arc<Backups>,
         caller: &Caller,
@@ -179,7 +182,8 @@ impl Claim {
             )
             .await?;
 
-        // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
+        // A bucket that was created since the plan may hold acknowledged writes, so it must not
+        // stay closed.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
         let is_taken =
@@ -201,8 +205,8 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Fails if machines that do not know that the replaced bucket is closed could acknowledge a write to it. That write
-    /// would be lost, even if it came after the restore.
+    /// Fails if machines that do not know that the replaced bucket is closed could acknowledge a
+    /// write to it. That write would be lost, even if it came after the restore.
     pub(super) async fn check_closed_everywhere(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
         let Some(name) = &self.replaced else {
@@ -248,7 +252,8 @@ impl Claim {
         Ok(())
     }
 
-    /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or it was removed since.
+    /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or
+    /// it was removed since.
     pub(super) fn must_fill(&self, bucket: &str) -> bool {
         !self.is_resumed || self.leftovers.contains(bucket)
     }
@@ -258,7 +263,8 @@ impl Claim {
         self.marker.is_some()
     }
 
-    /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt cannot reach it.
+    /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt
+    /// cannot reach it.
     pub(super) async fn create_buckets(
         &self,
         heads: Vec<BucketHeader>,
@@ -412,7 +418,8 @@ impl Claim {
             .map(drop)
     }
 
-    /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns whether it did.
+    /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns
+    /// whether it did.
     pub(super) async fn reopen_replaced(&self) -> bool {
         let Some(replaced) = &self.replaced else {
             return false;
@@ -428,7 +435,8 @@ impl Claim {
         give_up.await.is_ok()
     }
 
-    /// The record of this restore in the control state. Fails unless this is still the latest attempt.
+    /// The record of this restore in the control state. Fails unless this is still the latest
+    /// attempt.
     fn record(&self) -> Result<Unfinished, NodeError> {
         let record = self
             .marker
@@ -479,7 +487,8 @@ fn superseded() -> NodeError {
     NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
 }
 
-/// Plans the restore on up-to-date control state. Waits up to [`TAKEOVER_WAIT`] for an earlier attempt to end.
+/// Plans the restore on up-to-date control state. Waits up to [`TAKEOVER_WAIT`] for an earlier
+/// attempt to end.
 async fn plan(
     backups: &Backups,
     marker: &str,

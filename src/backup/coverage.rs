@@ -1,5 +1,6 @@
-//! Decides whether the cluster has a recent automatic backup, on any machine or in S3. Each node finds that out for
-//! itself by asking its peers, so the decision needs no shared state and works with any scheduler.
+//! Decides whether the cluster has a recent automatic backup, on any machine or in S3. Each node
+//! finds that out for itself by asking its peers, so the decision needs no shared state and works
+//! with any scheduler.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,10 +21,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// How often a node asks its peers while the cluster has a recent backup, and while it has none.
 const SURVEY_EVERY: Duration = Duration::from_secs(600);
 const SURVEY_EVERY_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
-/// The first default backup waits this long after the first data or a start. By then a site has more than its first
-/// key, and an updated machine has passed its test.
+/// The first default backup waits this long after the first data or a start. By then a site has
+/// more than its first key, and an updated machine has passed its test.
 const FIRST_BACKUP_AFTER: Duration = Duration::from_secs(300);
-/// How long a cluster may have data and no backup before that is a fault. Several machines get their turn in it.
+/// How long a cluster may have data and no backup before that is a fault. Several machines get
+/// their turn in it.
 const MISSING_AFTER: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,7 +43,8 @@ pub(super) enum Verdict {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BackupCoverage")]
 pub struct CoverageView {
-    /// `off`, `empty` (no data), `recent`, `pending` (the first one is due soon or running) or `missing`.
+    /// `off`, `empty` (no data), `recent`, `pending` (the first one is due soon or running) or
+    /// `missing`.
     pub state: String,
     /// When the newest automatic backup began, on any machine or in S3.
     pub newest: Option<String>,
@@ -88,7 +91,8 @@ impl Knowledge {
     }
 
     fn judge(&self, is_on: bool, every: Duration, now_ms: u64) -> Verdict {
-        // A backup that starts after the alarm was raised may fail again, so only its end clears the alarm.
+        // A backup that starts after the alarm was raised may fail again, so only its end clears
+        // the alarm.
         let is_underway =
             self.verdict != Verdict::Missing && self.survey.is_none_or(|survey| survey.is_running);
 
@@ -115,8 +119,9 @@ impl Knowledge {
             .is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
     }
 
-    /// When the node at `place` in the order of turns makes a default backup, if its turn is at `turn_ms`. `None` if it
-    /// makes none. Without a recent backup the nodes do not wait for their turns, but still start one after the other.
+    /// When the node at `place` in the order of turns makes a default backup, if its turn is at
+    /// `turn_ms`. `None` if it makes none. Without a recent backup the nodes do not wait for their
+    /// turns, but still start one after the other.
     fn default_backup_ms(&self, place: u64, turn_ms: u64) -> Option<u64> {
         let survey = self
             .survey
@@ -166,7 +171,8 @@ impl Coverage {
         self.knowledge.lock().survey?.newest_ms
     }
 
-    /// Whether any machine has a `backup_dir` or uploads to S3, which replaces the default backups of all.
+    /// Whether any machine has a `backup_dir` or uploads to S3, which replaces the default backups
+    /// of all.
     pub fn is_configured(&self) -> bool {
         self.knowledge
             .lock()
@@ -200,7 +206,8 @@ impl Backups {
         settings.backups.is_some() || settings.s3_backups.is_some()
     }
 
-    /// Keeps the verdict up to date. It sends nothing and reads no file while the cluster is empty or backups are off.
+    /// Keeps the verdict up to date. It sends nothing and reads no file while the cluster is empty
+    /// or backups are off.
     pub(super) async fn watch_coverage(&self) {
         loop {
             let every = self.configuration.now().backup_every;
@@ -224,7 +231,8 @@ impl Backups {
 
         let mut knowledge = self.coverage.knowledge.lock();
         knowledge.has_data = has_data;
-        // The key counts lag behind the writes, so they show only that there was no data at the previous check.
+        // The key counts lag behind the writes, so they show only that there was no data at the
+        // previous check.
         let previous_ms = std::mem::replace(&mut knowledge.checked_ms, now_ms);
         if !is_on || !has_data {
             knowledge.needed_since_ms = previous_ms;

@@ -5,7 +5,8 @@
 //! 2. The best backup is never deleted for the sake of a new one, which may fail.
 //! 3. The files, with the one that is being written, stay within `backup_space`.
 //!
-//! Only Ringfort writes here, so the rules cover all backups in the directory, also those that came with a copy of it.
+//! Only Ringfort writes here, so the rules cover all backups in the directory, also those that came
+//! with a copy of it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ use ringfort_config::shared::DEFAULT_BACKUPS;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// The best backup is deleted when the free space is this close to the reserve. At full speed, the node writes about
-/// this much between two checks.
+/// The best backup is deleted when the free space is this close to the reserve. At full speed, the
+/// node writes about this much between two checks.
 const LAST_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]
@@ -64,15 +65,16 @@ impl Usage {
         )
     }
 
-    /// How many backups to delete, so that the others keep to the share and leave room for writes. `sizes` begins with
-    /// the most dispensable one.
+    /// How many backups to delete, so that the others keep to the share and leave room for writes.
+    /// `sizes` begins with the most dispensable one.
     fn count_to_reclaim(self, sizes: &[u64]) -> usize {
         let Some((best, others)) = sizes.split_last() else {
             return 0;
         };
         let free_without_others = self.free + others.iter().sum::<u64>();
 
-        // If something else has filled the disk, losing the backups would not let a single write through.
+        // If something else has filled the disk, losing the backups would not let a single write
+        // through.
         if free_without_others + best <= self.reserve {
             return count_to_free(others, self.used.saturating_sub(self.limit));
         }
@@ -129,7 +131,8 @@ impl DefaultDir {
         })
     }
 
-    /// Whether the last measurement of the disk calls for [`Self::reclaim`]. This call does not block.
+    /// Whether the last measurement of the disk calls for [`Self::reclaim`]. This call does not
+    /// block.
     pub fn is_disk_short(&self) -> bool {
         self.disk
             .space()
@@ -142,7 +145,8 @@ impl DefaultDir {
         Ok(by_share.min(by_disk))
     }
 
-    /// Deletes old backups until `bytes` more fit. If they cannot fit, it deletes nothing and returns false.
+    /// Deletes old backups until `bytes` more fit. If they cannot fit, it deletes nothing and
+    /// returns false.
     pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         let shortfall = self.usage()?.shortfall(bytes);
         if shortfall == 0 {
@@ -215,8 +219,8 @@ impl DefaultDir {
         Ok((paths, sizes))
     }
 
-    /// The paths and sizes of the backups, the most dispensable first. The last one is the best: the newest that has
-    /// values and is not dated in the future.
+    /// The paths and sizes of the backups, the most dispensable first. The last one is the best:
+    /// the newest that has values and is not dated in the future.
     fn ranked(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
         let mut all = Vec::new();

@@ -1,5 +1,5 @@
-//! Encrypts a backup while it is written, and decrypts one while it is read. Encrypted backups use the standard `age`
-//! file format.
+//! Encrypts a backup while it is written, and decrypts one while it is read. Encrypted backups use
+//! the standard `age` file format.
 
 use std::io::{self, Cursor, Read, Write};
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use super::Pieces;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
-/// Collects the ciphertext. The buffer is shared because age's writer gives no access to its output until it finishes.
+/// Collects the ciphertext. The buffer is shared because age's writer gives no access to its output
+/// until it finishes.
 #[derive(Clone, Default)]
 struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -25,8 +26,8 @@ impl Write for SharedBuffer {
     }
 }
 
-/// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the file for a complete
-/// one.
+/// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the
+/// file for a complete one.
 pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
@@ -59,8 +60,8 @@ pub struct Decrypted<'r> {
     pub public_keys: Vec<String>,
 }
 
-/// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and `key_file` is ignored.
-/// Does blocking I/O.
+/// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and
+/// `key_file` is ignored. Does blocking I/O.
 pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,

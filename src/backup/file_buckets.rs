@@ -1,5 +1,6 @@
-//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks. Without a snapshot, it
-//! starts a file over if its chunks are deleted meanwhile. A restore uploads each file as a client would.
+//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks.
+//! Without a snapshot, it starts a file over if its chunks are deleted meanwhile. A restore uploads
+//! each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +29,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::retries::PageRetries;
 
-/// The most files that a restore uploads concurrently. Concurrency lets small files share disk syncs.
+/// The most files that a restore uploads concurrently. Concurrency lets small files share disk
+/// syncs.
 const CONCURRENT_UPLOADS_MAX: usize = 16;
 
 /// The metadata of a file. Its content follows in [`Part::Bytes`] lines.
@@ -163,7 +165,8 @@ async fn save_file(
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
-                // Without the pin, a client that replaces the file in a loop would make every backup fail.
+                // Without the pin, a client that replaces the file in a loop would make every
+                // backup fail.
                 Err(NodeError::FileChanged) if !is_pinned => {
                     writer
                         .write_part(&Part::Abandoned {})
@@ -239,13 +242,15 @@ impl Uploader {
                 .as_ref()
                 .ok_or_else(damaged)?
                 .blocking_send(Ok(decode(text)?.into()));
-            // The send fails only if the upload has ended early. Wait for the upload to get its error.
+            // The send fails only if the upload has ended early. Wait for the upload to get its
+            // error.
             return sent.or_else(|_ended| self.drain_to(0));
         }
 
         self.body = None;
         if let Part::Abandoned {} = part {
-            // The detached upload fails because its body is incomplete, and deletes the chunks that it has stored.
+            // The detached upload fails because its body is incomplete, and deletes the chunks that
+            // it has stored.
             self.uploads.pop_back();
         }
 

@@ -1,4 +1,5 @@
-//! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use it too. All calls block.
+//! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use it
+//! too. All calls block.
 
 use std::fs::File;
 use std::io::Write;
@@ -19,8 +20,8 @@ use ringfort_runtime::cluster::Who;
 /// The extension of a backup that is being written.
 pub(super) const PARTIAL: &str = "part";
 
-/// The metadata that pruning needs about an encrypted backup. It is stored in `NAME.json`, because the node has no
-/// private key to read the backup itself.
+/// The metadata that pruning needs about an encrypted backup. It is stored in `NAME.json`, because
+/// the node has no private key to read the backup itself.
 #[derive(Serialize, Deserialize)]
 struct Sidecar {
     cluster: String,
@@ -41,7 +42,8 @@ impl Sidecar {
     }
 }
 
-/// The names and sizes of the files in a directory whose names pass `filter`. A missing directory has none.
+/// The names and sizes of the files in a directory whose names pass `filter`. A missing directory
+/// has none.
 fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -121,8 +123,8 @@ pub(super) fn own_backup_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
         .collect())
 }
 
-/// The times and paths of this node's backups of this cluster, the newest first. Each file or its sidecar is read,
-/// because the name does not include the cluster.
+/// The times and paths of this node's backups of this cluster, the newest first. Each file or its
+/// sidecar is read, because the name does not include the cluster.
 fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
     let named = list(dir)?
         .into_iter()
@@ -133,8 +135,8 @@ fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
         .collect())
 }
 
-/// Creates a file for a backup. A missing parent directory is created only inside the data directory. Elsewhere it may
-/// belong on a disk that is not mounted.
+/// Creates a file for a backup. A missing parent directory is created only inside the data
+/// directory. Elsewhere it may belong on a disk that is not mounted.
 pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
     match path.parent().filter(|dir| !dir.is_dir()) {
         Some(dir) if is_in_data_dir => fs::create_dir(dir)?,
@@ -156,7 +158,8 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
         .open(path)
 }
 
-/// Renames a complete backup to its final name, and removes those that the schedule no longer keeps.
+/// Renames a complete backup to its final name, and removes those that the schedule no longer
+/// keeps.
 pub(super) fn publish(
     schedule: &Schedule,
     who: &Who,
@@ -175,7 +178,8 @@ pub(super) fn publish(
     }
 
     fs::rename(partial_path, &path)?;
-    // The rename must be durable before an old backup is deleted. Some network file systems cannot sync a directory.
+    // The rename must be durable before an old backup is deleted. Some network file systems cannot
+    // sync a directory.
     match File::open(&schedule.dir)?.sync_all() {
         Err(error)
             if matches!(

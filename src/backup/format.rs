@@ -1,4 +1,5 @@
-//! The backup file format: gzipped JSON lines, so that standard tools can always read it (`gunzip -c FILE | less`).
+//! The backup file format: gzipped JSON lines, so that standard tools can always read it
+//! (`gunzip -c FILE | less`).
 //!
 //! ```text
 //! {"backup":{"format":4,"release":"0.6.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
@@ -44,9 +45,9 @@ use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 
 /// The newest format. Format 2 adds fleets, documents, sinks and further kinds of bucket, and
-/// format 3 adds files and the app,
-/// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
-/// bucket's `partition_by` and `left_out`. Format 5 adds `archives`.
+/// format 3 adds files and the app, and allows gaps in the numbers of a document's versions. Format
+/// 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`. Format 5 adds
+/// `archives`.
 pub const FORMAT: u32 = 5;
 /// The format of a backup without archives, which a cluster below format level 4 can restore.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
@@ -90,8 +91,8 @@ pub struct SavedConfiguration {
     /// Cluster settings, except passwords and addresses that contain a secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// The buckets that any version of the app could write to. The app's objects may still hold pending writes for
-    /// them.
+    /// The buckets that any version of the app could write to. The app's objects may still hold
+    /// pending writes for them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub app_outputs: BTreeSet<String>,
 }
@@ -103,7 +104,8 @@ pub struct BucketHeader {
     pub definition: Definition,
     /// The order of its columns in a CSV export.
     pub columns: Vec<String>,
-    /// The lower bound of a register's fencing tokens; see `proto::register`. `None` for other kinds.
+    /// The lower bound of a register's fencing tokens; see `proto::register`. `None` for other
+    /// kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -283,8 +285,8 @@ impl<'r> Reader<'r> {
         self.position
     }
 
-    /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because the checksum cannot be
-    /// verified.
+    /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because
+    /// the checksum cannot be verified.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), String> {
         let skipped = position.bytes.saturating_sub(self.position.bytes);
         io::copy(&mut (&mut self.from).take(skipped), &mut io::sink())
@@ -323,8 +325,8 @@ impl<'r> Reader<'r> {
             digest,
         };
 
-        // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
-        // JSON.
+        // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here
+        // is never part of the JSON.
         if self.line.ends_with(b"\r\n") {
             self.line.remove(self.line.len() - 2);
         }

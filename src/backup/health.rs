@@ -8,7 +8,8 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
-/// After a jump of the clock every backup is overdue. This leaves a small cluster the time to make one.
+/// After a jump of the clock every backup is overdue. This leaves a small cluster the time to make
+/// one.
 const MISSING_DOUBT_MS: u64 = 15_000;
 
 impl Subsystem for Backups {

@@ -1,7 +1,7 @@
-//! Streams a backup of everything that users and devices have stored, from any node and while that node serves. Each
-//! key is read from a read quorum, so the backup contains every write that was acknowledged before it began. A cluster
-//! with an app or a queue is read from a snapshot, because pending work moves between keys and a plain scan could miss
-//! it.
+//! Streams a backup of everything that users and devices have stored, from any node and while that
+//! node serves. Each key is read from a read quorum, so the backup contains every write that was
+//! acknowledged before it began. A cluster with an app or a queue is read from a snapshot, because
+//! pending work moves between keys and a plain scan could miss it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -203,7 +203,8 @@ impl Backups {
         .await
     }
 
-    /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
+    /// Starts a backup. A later failure aborts the stream, and a file without its last line is
+    /// invalid.
     pub async fn start_backup(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
         self.start_backup_excluding(caller, BTreeSet::new()).await
     }
@@ -218,8 +219,8 @@ impl Backups {
         let state = self.control.state();
         let mut names = self.configuration.now().backup_without.clone();
 
-        // The app's objects are never omitted. Without their state they would restart their counters, and overwrite the
-        // values that they wrote earlier.
+        // The app's objects are never omitted. Without their state they would restart their
+        // counters, and overwrite the values that they wrote earlier.
         let is_optional = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong
@@ -239,7 +240,8 @@ impl Backups {
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
-    /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if `backup_keys` is set.
+    /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if
+    /// `backup_keys` is set.
     async fn start_backup_excluding(
         &self,
         caller: &Caller,
@@ -247,7 +249,8 @@ impl Backups {
     ) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.stream(caller, without)).await?;
 
-        // Refresh the settings, because an encryption key may have been set on another machine a moment ago.
+        // Refresh the settings, because an encryption key may have been set on another machine a
+        // moment ago.
         self.configuration.change_machine(|_| {});
         let keys = &self.configuration.now().backup_keys;
         if !keys.is_empty() {
@@ -289,8 +292,8 @@ impl Backups {
         );
         let permit = Arc::new(self.permits.long_job()?);
 
-        // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
-        // runs.
+        // Catch up to include the latest buckets and users, and audit the caller. Without a
+        // majority the backup still runs.
         if self.control.group.catch_up().await.is_ok() {
             let omissions: String = without
                 .iter()
@@ -427,7 +430,8 @@ struct Output<'o> {
 }
 
 impl Output<'_> {
-    /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node is busy.
+    /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node
+    /// is busy.
     async fn write(
         &self,
         mut writer: Writer,
@@ -455,8 +459,8 @@ impl Output<'_> {
     }
 }
 
-/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's highest stamp (version
-/// timestamp), or that floor if it is higher.
+/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's
+/// highest stamp (version timestamp), or that floor if it is higher.
 async fn save_bucket(
     mut writer: Writer,
     head: Part,

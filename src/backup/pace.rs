@@ -10,9 +10,11 @@ use ringfort_base::time;
 use ringfort_runtime::admission::Permits;
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a node counts as busy after a request or a write. Most requests are too short to be seen in progress.
+/// How long a node counts as busy after a request or a write. Most requests are too short to be
+/// seen in progress.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
-/// The longest pause. A chunk that took longer was waiting for another machine, not loading this one.
+/// The longest pause. A chunk that took longer was waiting for another machine, not loading this
+/// one.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Throttle {

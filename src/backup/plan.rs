@@ -1,4 +1,5 @@
-//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's Merkle tree summaries.
+//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's
+//! Merkle tree summaries.
 
 use std::collections::BTreeSet;
 
@@ -35,9 +36,9 @@ impl PlannedBucket {
     }
 }
 
-/// The buckets to save. Queues, app objects and small buckets come first, because a restore needs them first. File
-/// buckets precede other large buckets, because a file that is deleted before it is saved is much slower to read from
-/// the snapshot.
+/// The buckets to save. Queues, app objects and small buckets come first, because a restore needs
+/// them first. File buckets precede other large buckets, because a file that is deleted before it
+/// is saved is much slower to read from the snapshot.
 pub(super) fn buckets(
     view: &View,
     store: &DiskStore,
@@ -87,7 +88,8 @@ pub(super) fn has_data(state: &State, store: &DiskStore, me: NodeId) -> bool {
             .any(|(_, bucket)| estimate_size(state, store, me, bucket).keys > 0)
 }
 
-/// Estimates the bucket's cluster-wide size from the partitions that this node owns and has counted.
+/// Estimates the bucket's cluster-wide size from the partitions that this node owns and has
+/// counted.
 fn estimate_size(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
     let owned = state
         .layout

@@ -98,8 +98,8 @@ impl Job {
         self.open.lock().extend(buckets);
     }
 
-    /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or once the estimated
-    /// total is exceeded.
+    /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or
+    /// once the estimated total is exceeded.
     fn extrapolate(&self, so_far: u64) -> Option<u64> {
         let StepProgress { done, total, .. } = *self.position.lock();
         if done > total {

@@ -1,6 +1,7 @@
-//! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
-//! anything changes, and existing data is replaced only on request. Clients get 503 for each bucket until its values are
-//! back. Such a bucket is called closed, and the restore opens it once it is complete.
+//! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file
+//! is checked before anything changes, and existing data is replaced only on request. Clients get
+//! 503 for each bucket until its values are back. Such a bucket is called closed, and the restore
+//! opens it once it is complete.
 
 mod contents;
 mod copy;
@@ -74,7 +75,8 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users, tokens, tasks and documents whose names were already taken, and settings that kept their current values.
+    /// Users, tokens, tasks and documents whose names were already taken, and settings that kept
+    /// their current values.
     pub kept: Vec<String>,
     /// What the operator still has to do after the restore, such as setting secrets.
     #[serde(default)]
@@ -85,7 +87,8 @@ pub struct RestoreReport {
 }
 
 impl RestoreReport {
-    /// Adds a note if the backup removed secret parameters from the address of a source, sink or task.
+    /// Adds a note if the backup removed secret parameters from the address of a source, sink or
+    /// task.
     fn note_removed_secrets(&mut self, what: &str, address: &str) {
         let names = ringfort_base::redact::removed_parameters(address).join("`, `");
         if !names.is_empty() {
@@ -238,7 +241,8 @@ impl Backups {
         let (options, _) = options.clone().staged(&state);
         let targets = options.target().map(str::to_owned).into_iter().collect();
         match state.plan_restore(&restore::marker_of(options.target()), "", &targets) {
-            // Whether this is the backup of an unfinished restore is known only once the file is read.
+            // Whether this is the backup of an unfinished restore is known only once the file is
+            // read.
             Ok(_) | Err(restore::Obstacle::OtherBackup(_)) => Ok(()),
             Err(obstacle) => Err(refusal_error(obstacle)),
         }
@@ -309,8 +313,8 @@ impl Backups {
             )));
         }
 
-        // Verify the app before the saved settings apply, so that a backup cannot supply the key that makes its own app
-        // trusted.
+        // Verify the app before the saved settings apply, so that a backup cannot supply the key
+        // that makes its own app trusted.
         let state = self.control.state();
         let has_definitions = state.is_being_restored() && !state.awaits_first_buckets();
         if !contents.app.is_empty() && !has_definitions {
@@ -357,8 +361,8 @@ impl Backups {
         })
     }
 
-    /// Fails if this node's clock disagrees with the cluster's. A restore uses the clock to drop expired values, and to
-    /// derive fencing tokens and versions.
+    /// Fails if this node's clock disagrees with the cluster's. A restore uses the clock to drop
+    /// expired values, and to derive fencing tokens and versions.
     async fn check_clock(&self) -> Result<(), NodeError> {
         let agreed = self.cluster.wait_for_time().await?;
         if agreed.doubt_ms + agreed.now_ms.abs_diff(WallTime::now().as_millis())
@@ -371,8 +375,9 @@ impl Backups {
 }
 
 impl Restore {
-    /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
-    /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
+    /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped.
+    /// After `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but
+    /// lack rows.
     pub async fn run(
         mut self,
         to: mpsc::Sender<ImportProgress>,
@@ -386,7 +391,8 @@ impl Restore {
             Err(error) => return Err(self.stop(error).await),
         };
 
-        // The thread owns `self`, so the restore keeps its claim on the buckets even if the request is dropped.
+        // The thread owns `self`, so the restore keeps its claim on the buckets even if the request
+        // is dropped.
         worker::block("restoring a backup", move || {
             let stored = self.store_and_open(targets, to, &mut report);
             let rows = stored
@@ -454,8 +460,9 @@ impl Restore {
                 .submit(caller, Command::RaiseFloors { at_ms: now_ms })
                 .await?;
 
-            // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
-            // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
+            // Restore tokens early, because devices retry after a 503 but give up after a 401. If
+            // the buckets are not closed, tokens come after the values instead, so that devices
+            // cannot read half-filled buckets.
             if claim.is_exclusive() {
                 backups.restore_access(caller, contents, report).await?;
             }
@@ -473,8 +480,8 @@ impl Restore {
         self.create_buckets().await
     }
 
-    /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does not: the cluster is
-    /// already in service, and an admin may have removed some of them since.
+    /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does
+    /// not: the cluster is already in service, and an admin may have removed some of them since.
     fn restores_definitions(&self) -> bool {
         self.options.bucket.is_none() && !self.claim.is_resumed
     }
@@ -524,7 +531,8 @@ impl Restore {
             .collect())
     }
 
-    /// Stores the buckets stage by stage, and opens each stage to clients when it is complete. Blocks.
+    /// Stores the buckets stage by stage, and opens each stage to clients when it is complete.
+    /// Blocks.
     fn store_and_open(
         &self,
         targets: Vec<Target>,
@@ -587,7 +595,8 @@ impl Restore {
                 .map(|it| (it.section.head.name.clone(), it.bucket.clone()))
                 .collect();
 
-            // Attach the sinks after the values are stored, or each value would be logged as a change.
+            // Attach the sinks after the values are stored, or each value would be logged as a
+            // change.
             if is_full_restore {
                 let feeds = runtime.block_on(backups.restore_sinks(
                     caller,
@@ -635,7 +644,8 @@ impl Restore {
         Ok(rows)
     }
 
-    /// Restores the tasks, sources, settings and app, and the users and tokens if they were not restored earlier.
+    /// Restores the tasks, sources, settings and app, and the users and tokens if they were not
+    /// restored earlier.
     async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
         let Self {
             backups,

@@ -1,5 +1,5 @@
-//! Checks whether a scheduled backup fits into its directory. A backup on the data disk must stop well before the node
-//! would refuse writes for lack of space.
+//! Checks whether a scheduled backup fits into its directory. A backup on the data disk must stop
+//! well before the node would refuse writes for lack of space.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -49,7 +49,8 @@ impl SpaceBudget {
 
         let data_space = space::look(&self.data_dir)?;
 
-        // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free space of their pool.
+        // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free
+        // space of their pool.
         let is_shared = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
             || backup_space.free.abs_diff(data_space.free) < JOURNAL_HEADROOM_BYTES;
         Ok(if is_shared {

@@ -239,7 +239,8 @@ impl S3Backups {
         }))
     }
 
-    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.
+    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is
+    /// dropped.
     pub async fn restore(
         &self,
         caller: &Caller,

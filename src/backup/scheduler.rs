@@ -1,5 +1,5 @@
-//! Scheduled backups into this node's backup directory. The nodes take turns, so that only one is busy at a time and
-//! each of their disks holds a copy of the whole cluster.
+//! Scheduled backups into this node's backup directory. The nodes take turns, so that only one is
+//! busy at a time and each of their disks holds a copy of the whole cluster.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -30,7 +30,8 @@ use ringfort_runtime::worker;
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest delay after repeated failures.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(900);
-/// How often a node with default backups checks whether writes need their space. The disk is measured as often.
+/// How often a node with default backups checks whether writes need their space. The disk is
+/// measured as often.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Names the operation in error messages.
@@ -43,8 +44,8 @@ struct AttemptHistory {
     not_before: Instant,
     /// The expected size of the next backup. `None` means the size of the newest backup file.
     expected_bytes: Option<u64>,
-    /// When the estimate was made. An estimate that exceeds the free space blocks attempts for one interval, or until
-    /// the data is a tenth smaller than `data_bytes`.
+    /// When the estimate was made. An estimate that exceeds the free space blocks attempts for one
+    /// interval, or until the data is a tenth smaller than `data_bytes`.
     expected_since: Instant,
     data_bytes: u64,
 }
@@ -82,8 +83,8 @@ impl Backups {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
         let mut file = self.open_listed(name).await?.ok_or_else(missing)?;
 
-        // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
-        // is needed most.
+        // Without a majority the audit log cannot be written. Allow the download anyway, because
+        // that is when a backup is needed most.
         if self.control.group.catch_up().await.is_ok() {
             self.control
                 .record_audit(
@@ -246,7 +247,8 @@ impl Backups {
         }
     }
 
-    /// The schedule as configured. A restored copy reads its directory even if it writes nothing there.
+    /// The schedule as configured. A restored copy reads its directory even if it writes nothing
+    /// there.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration.now().configured().backups.clone()
     }
@@ -268,7 +270,8 @@ impl Backups {
         )
     }
 
-    /// When this machine's next backup is due, or `None` if it needs none. `own` has the times of its existing backups.
+    /// When this machine's next backup is due, or `None` if it needs none. `own` has the times of
+    /// its existing backups.
     pub(super) fn next_backup_at_ms(
         &self,
         schedule: &Schedule,
@@ -315,13 +318,14 @@ impl Backups {
             0
         };
 
-        // A disk error is found at little cost. Any other attempt may have read most of the data, and is audited.
+        // A disk error is found at little cost. Any other attempt may have read most of the data,
+        // and is audited.
         if failed.as_ref().is_some_and(|error| !is_disk_error(error)) {
             history.not_before = time::mono() + retry_delay(history.failures);
         }
 
-        // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
-        // once.
+        // Ignore a first failure, because nodes that start together cannot reach each other yet. A
+        // disk error counts at once.
         let failed = failed
             .filter(|error| history.failures > 1 || is_disk_error(error))
             .map(|error| error.to_string());
@@ -384,13 +388,13 @@ impl Backups {
         let now_ms = WallTime::now().as_millis();
         let began = SteadyTime::now();
 
-        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
-        // accept writes, which no backup covers yet.
+        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
+        // already restored may accept writes, which no backup covers yet.
         if state.is_being_restored() {
             return Ok(());
         }
-        // An empty cluster may be waiting for a restore. Make no empty backup, which would then be the newest file in
-        // the directory.
+        // An empty cluster may be waiting for a restore. Make no empty backup, which would then be
+        // the newest file in the directory.
         if self.is_cluster_empty() && count > own.len() {
             self.good_ms.store(began.as_millis(), Ordering::Relaxed);
             return Ok(());
@@ -442,8 +446,8 @@ impl Backups {
         dir == self.disk.dir().join(BACKUPS_INSIDE) || self.is_default_dir(dir)
     }
 
-    /// Writes a backup to `partial_path`. Creates the file first, so that a backup starts only if the directory is
-    /// usable.
+    /// Writes a backup to `partial_path`. Creates the file first, so that a backup starts only if
+    /// the directory is usable.
     async fn write_backup(
         &self,
         schedule: &Schedule,
@@ -485,8 +489,8 @@ impl Backups {
         while let Some(chunk) = new_backup.pieces.recv().await {
             let chunk = chunk.map_err(failed)?;
             let bytes = chunk.len() as u64;
-            // Do not extrapolate the full size: buckets compress differently, and an overestimate would block a backup
-            // that fits.
+            // Do not extrapolate the full size: buckets compress differently, and an overestimate
+            // would block a backup that fits.
             let needed = written + written / 10 + bytes;
             let room = room.clone();
             let write = move || {
@@ -511,8 +515,8 @@ impl Backups {
         Ok((file, new_backup))
     }
 
-    /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the size of the newest
-    /// backup.
+    /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the
+    /// size of the newest backup.
     async fn check_space(
         &self,
         schedule: &Schedule,

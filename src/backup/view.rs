@@ -44,7 +44,8 @@ pub struct MachineBackups {
     /// The buckets whose values its automatic backups leave out.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// `default` (into the data directory), `configured` (to `backup_dir` or S3) or `off`. Null before release 0.6.0.
+    /// `default` (into the data directory), `configured` (to `backup_dir` or S3) or `off`. Null
+    /// before release 0.6.0.
     #[serde(default)]
     pub mode: Option<String>,
     /// When the cluster's newest backup on this machine or in S3 began.
@@ -244,7 +245,8 @@ impl Backups {
         ))
     }
 
-    /// Describes whether backups are encrypted and which buckets they omit, for the result of a settings test.
+    /// Describes whether backups are encrypted and which buckets they omit, for the result of a
+    /// settings test.
     pub(super) fn describe_contents(&self) -> String {
         let settings = self.configuration.now();
         let left_out = self.excluded_buckets();

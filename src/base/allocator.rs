@@ -36,7 +36,8 @@ pub fn give_back() {
     join_give_back();
 }
 
-/// Does this thread's part of the last [`give_back`], once: only a thread itself can empty its cache.
+/// Does this thread's part of the last [`give_back`], once: only a thread itself can empty its
+/// cache.
 pub fn join_give_back() {
     thread_local! {
         static JOINED: Cell<u64> = const { Cell::new(0) };
@@ -51,7 +52,8 @@ pub fn join_give_back() {
 
 /// Returns 0, or an error number.
 fn run(control: &CStr) -> i32 {
-    // SAFETY: the name ends with a NUL, `mallctl` is thread-safe, and with null pointers it reads and writes no value.
+    // SAFETY: the name ends with a NUL, `mallctl` is thread-safe, and with null pointers it reads
+    // and writes no value.
     unsafe { tikv_jemalloc_sys::mallctl(control.as_ptr(), null_mut(), null_mut(), null_mut(), 0) }
 }
 

@@ -17,8 +17,8 @@ struct Ticks {
 pub struct Busy(Option<Ticks>);
 
 impl Busy {
-    /// The percentage of processor time used since the previous call. 0 at the first call, and if the counters are
-    /// unreadable.
+    /// The percentage of processor time used since the previous call. 0 at the first call, and if
+    /// the counters are unreadable.
     pub fn look(&mut self) -> u8 {
         let now = fs::read_to_string(COUNTS).ok().as_deref().and_then(parse);
         let before = std::mem::replace(&mut self.0, now);
@@ -39,8 +39,8 @@ fn percent(before: Ticks, now: Ticks) -> u8 {
     u8::try_from(used).unwrap_or(100)
 }
 
-/// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and guest time is part of
-/// user.
+/// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and
+/// guest time is part of user.
 fn parse(text: &str) -> Option<Ticks> {
     let numbers = text
         .lines()

@@ -1,5 +1,5 @@
-//! Reads the limits of this process's control group: memory, processors and threads. An unreadable limit counts as
-//! none.
+//! Reads the limits of this process's control group: memory, processors and threads. An unreadable
+//! limit counts as none.
 
 use std::fs;
 use std::io::Read;
@@ -63,7 +63,8 @@ impl Group {
 
 /// This process's control group for the controller `what`, then its ancestors.
 fn groups_for(what: &str) -> Vec<PathBuf> {
-    // A process can move to another group, but the trees stay mounted. The kernel takes long to list all mounts.
+    // A process can move to another group, but the trees stay mounted. The kernel takes long to
+    // list all mounts.
     static MOUNTS: OnceLock<String> = OnceLock::new();
     groups_in(
         &read("/proc/self/cgroup"),
@@ -88,8 +89,8 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     })
 }
 
-/// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree (cgroup v1) or shares
-/// one with all others (v2).
+/// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree
+/// (cgroup v1) or shares one with all others (v2).
 fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
     let old = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -117,7 +118,8 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
             (kind, None) => kind == "cgroup2",
             _ => false,
         };
-        // In a container the path may be the host's, while only the container's own group is mounted.
+        // In a container the path may be the host's, while only the container's own group is
+        // mounted.
         let below = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         is_it.then(|| (top, top.join(below)))
     });
@@ -160,7 +162,8 @@ pub fn processor_limit() -> Option<ProcessorLimit> {
     })
 }
 
-/// Parses `quota period`, in microseconds. `None` means no limit, which is written as a word or a negative number.
+/// Parses `quota period`, in microseconds. `None` means no limit, which is written as a word or a
+/// negative number.
 fn quota(told: &str) -> Option<(u64, u64)> {
     let mut words = told.split_whitespace();
     Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
@@ -182,8 +185,8 @@ pub fn thread_limit() -> Option<ThreadLimit> {
         .iter()
         .filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
     let (limit, _) = limits.min_by_key(|(limit, now)| limit.saturating_sub(*now))?;
-    // Older kernels count a refusal in the group of the refused process, and newer ones in the group of the limit.
-    // Ancestors count it too, along with those of other processes.
+    // Older kernels count a refusal in the group of the refused process, and newer ones in the
+    // group of the limit. Ancestors count it too, along with those of other processes.
     let count_of = |group: &Path, name: &str| number(&read(group.join(name)), "max");
     let above: u64 = groups
         .iter()

@@ -9,7 +9,8 @@ pub fn crc32c(parts: &[&[u8]]) -> u32 {
         .fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where that matters.
+/// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where
+/// that matters.
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = Sha256::new();
     for part in parts {
@@ -18,7 +19,8 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Incremental SHA-256, for long inputs. On a processor without SHA instructions, ring's assembly is faster than sha2.
+/// Incremental SHA-256, for long inputs. On a processor without SHA instructions, ring's assembly
+/// is faster than sha2.
 #[derive(Clone)]
 pub struct Running(ring::digest::Context);
 
@@ -59,7 +61,8 @@ pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     u64::from_le_bytes(short)
 }
 
-/// A key for HMAC-SHA-256 (RFC 2104), prepared once. For a short message, the key is half of the work.
+/// A key for HMAC-SHA-256 (RFC 2104), prepared once. For a short message, the key is half of the
+/// work.
 #[derive(Clone)]
 pub struct HmacKey {
     inner: Sha256,

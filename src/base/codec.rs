@@ -1,5 +1,5 @@
-//! Encodes values for the disk and for tokens: a version byte, postcard and a checksum. Also provides byte strings that
-//! postcard copies in one piece, base64 and hex.
+//! Encodes values for the disk and for tokens: a version byte, postcard and a checksum. Also
+//! provides byte strings that postcard copies in one piece, base64 and hex.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -24,8 +24,8 @@ pub enum DecodeError {
     Content,
 }
 
-/// `[version][postcard body][crc32c of context, version and body]`. The context (such as the key) is not stored: bytes
-/// that were read from the wrong place fail their checksum.
+/// `[version][postcard body][crc32c of context, version and body]`. The context (such as the key)
+/// is not stored: bytes that were read from the wrong place fail their checksum.
 pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
     seal_about(version, context, value, 64)
 }
@@ -58,12 +58,14 @@ pub fn seal_onto<T: Serialize>(
 /// Appends `value` as postcard, without a version or checksum.
 pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here. That is a bug, and the type's first test finds it.
+        // Only a type that postcard cannot represent fails here. That is a bug, and the type's
+        // first test finds it.
         unreachable!("an encoded type must be representable: {error}")
     });
 }
 
-/// postcard's `to_extend` copies a value byte by byte, and its flavor for `Vec` calls `memcpy` for each small number.
+/// postcard's `to_extend` copies a value byte by byte, and its flavor for `Vec` calls `memcpy` for
+/// each small number.
 struct Append<'b>(&'b mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Append<'_> {
@@ -89,7 +91,8 @@ impl postcard::ser_flavors::Flavor for Append<'_> {
     }
 }
 
-/// Like [`seal`], with one allocation. Stops early and returns `None` if the result would exceed `bytes_max`.
+/// Like [`seal`], with one allocation. Stops early and returns `None` if the result would exceed
+/// `bytes_max`.
 pub fn seal_within<T: Serialize>(
     version: u8,
     context: &[u8],

@@ -1,5 +1,5 @@
-//! Reads files that were compressed on their way. The content decides, because browsers and mail gateways add and remove
-//! gzip without changing a file's name.
+//! Reads files that were compressed on their way. The content decides, because browsers and mail
+//! gateways add and remove gzip without changing a file's name.
 
 use std::cell::Cell;
 use std::io;
@@ -17,7 +17,8 @@ pub const LAYERS_MAX: usize = 4;
 const TAR_MAGIC_AT: usize = 257;
 /// Enough bytes to recognise every format.
 const HEAD_BYTES: u64 = 512;
-/// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep a node busy for days.
+/// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep
+/// a node busy for days.
 const EXPANSION_MAX: u64 = 1100;
 /// The limit for an import, whose rows cost far more than a backup's bytes.
 const IMPORT_EXPANSION_MAX: u64 = 250;
@@ -35,8 +36,8 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
 ];
 
-/// The plain content of a file that may be gzip. Fails like [`gunzipped`], and with `InvalidData` and [`advice`] for
-/// other compressors and for archives.
+/// The plain content of a file that may be gzip. Fails like [`gunzipped`], and with `InvalidData`
+/// and [`advice`] for other compressors and for archives.
 pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (head, whole) = peek(gunzipped(reader)?)?;
     advice(&head).map_or(Ok(whole), |advice| {
@@ -44,8 +45,8 @@ pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     })
 }
 
-/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and later reads fail if
-/// the gzip data is cut off (`UnexpectedEof`) or damaged.
+/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and
+/// later reads fail if the gzip data is cut off (`UnexpectedEof`) or damaged.
 pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     without_layers(reader, None)
 }

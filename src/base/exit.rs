@@ -1,4 +1,5 @@
-//! Exit statuses (sysexits, plus 3 to 5 of our own) and the one place that ends the process from within.
+//! Exit statuses (sysexits, plus 3 to 5 of our own) and the one place that ends the process from
+//! within.
 
 /// The numbers are part of the command line's contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,8 +76,9 @@ impl Exit {
     }
 }
 
-/// Ends the process at once, without unwinding or flushing. After a failed fsync, nothing in memory can be trusted to
-/// reach the disk. If a subsystem cannot recover by restarting itself, the supervisor restarts the whole worker.
+/// Ends the process at once, without unwinding or flushing. After a failed fsync, nothing in memory
+/// can be trusted to reach the disk. If a subsystem cannot recover by restarting itself, the
+/// supervisor restarts the whole worker.
 pub fn die(exit: Exit) -> ! {
     #[expect(
         clippy::disallowed_methods,

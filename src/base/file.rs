@@ -1,6 +1,6 @@
-//! Reads files that somebody else names: certificates, keys, tokens and the configuration. It accepts only regular
-//! files of bounded size, never through a symbolic link or from `/proc` or `/sys`. It accepts a secret only if no other
-//! user could read or replace it.
+//! Reads files that somebody else names: certificates, keys, tokens and the configuration. It
+//! accepts only regular files of bounded size, never through a symbolic link or from `/proc` or
+//! `/sys`. It accepts a secret only if no other user could read or replace it.
 
 use std::fs::File;
 use std::io;
@@ -135,14 +135,16 @@ struct Rights {
 }
 
 impl Rights {
-    /// Whether only the owner and root are in the group: it is root's, or has the owner's number, as `useradd` creates
-    /// it. Such groups come with umask 002, which makes every new file group-writable.
+    /// Whether only the owner and root are in the group: it is root's, or has the owner's number,
+    /// as `useradd` creates it. Such groups come with umask 002, which makes every new file
+    /// group-writable.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }
 
-    /// The forbidden access that others have, and a mode that would be accepted. Whoever can change a configuration or
-    /// a certificate decides whom the node trusts, so a shared group counts as other users.
+    /// The forbidden access that others have, and a mode that would be accepted. Whoever can change
+    /// a configuration or a certificate decides whom the node trusts, so a shared group counts as
+    /// other users.
     fn open_to(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
         let world_writes = self.mode & 0o002 != 0;
         let group_writes = self.mode & 0o020 != 0;

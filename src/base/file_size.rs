@@ -4,8 +4,8 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-/// The largest file that a node may need. Index tables and the index's journal have 64 MiB, and journal segments 32
-/// MiB. Data that is written before it is split takes somewhat more.
+/// The largest file that a node may need. Index tables and the index's journal have 64 MiB, and
+/// journal segments 32 MiB. Data that is written before it is split takes somewhat more.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
 const TO_DO: &str =

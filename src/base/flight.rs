@@ -1,5 +1,6 @@
-//! The crash buffer (`CRASH_BUFFER` in names): memory that the supervisor shares with its worker. The worker records its state
-//! there without disk I/O, and the supervisor reads it after a crash. In a process without one, all notes are no-ops.
+//! The crash buffer (`CRASH_BUFFER` in names): memory that the supervisor shares with its worker.
+//! The worker records its state there without disk I/O, and the supervisor reads it after a crash.
+//! In a process without one, all notes are no-ops.
 //!
 //! ```text
 //! 0     shared words: magic, stage, two heartbeats, ends of the rings, lengths of the slots, counts by kind of work
@@ -194,7 +195,8 @@ pub fn parcel(bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Like [`parcel`], but in a pipe. Fails with `WouldBlock` beyond what a pipe holds without a reader: about 64 KiB.
+/// Like [`parcel`], but in a pipe. Fails with `WouldBlock` beyond what a pipe holds without a
+/// reader: about 64 KiB.
 pub fn piped(bytes: &[u8]) -> io::Result<File> {
     let (reader, mut writer) = io::pipe()?;
     rustix::fs::fcntl_setfl(&writer, OFlags::NONBLOCK)?;
@@ -203,8 +205,9 @@ pub fn piped(bytes: &[u8]) -> io::Result<File> {
 }
 
 impl CrashBuffer {
-    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as [`CRASH_BUFFER`]. No other
-    /// child may be started meanwhile, because it would inherit the buffer too.
+    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as
+    /// [`CRASH_BUFFER`]. No other child may be started meanwhile, because it would inherit the
+    /// buffer too.
     pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
         let started = start(self.file.as_raw_fd().to_string());
@@ -294,7 +297,8 @@ struct Board {
 
 static BOARD: OnceLock<Board> = OnceLock::new();
 
-/// Attaches the crash buffer that this process inherited, if any. Call it before anything else is opened.
+/// Attaches the crash buffer that this process inherited, if any. Call it before anything else is
+/// opened.
 pub fn board() {
     let number = std::env::var(CRASH_BUFFER)
         .ok()
@@ -377,8 +381,8 @@ pub fn beat_runtime() {
     add(word::RUNTIME_BEAT, 1);
 }
 
-/// The runtime has polled some task. That counts as a heartbeat, but only in a process whose runtime sends them: the
-/// watchdog would end any other as soon as it is idle.
+/// The runtime has polled some task. That counts as a heartbeat, but only in a process whose
+/// runtime sends them: the watchdog would end any other as soon as it is idle.
 pub(crate) fn note_polls() {
     if BOARD
         .get()

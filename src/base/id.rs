@@ -16,11 +16,13 @@ pub struct ClusterId(pub u128);
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
-/// One run of a node's data. It is random at every open, so that a dot lost in a crash is never issued again.
+/// One run of a node's data. It is random at every open, so that a dot lost in a crash is never
+/// issued again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
-/// A bucket's number in keys on disk. A bucket that is created again under the same name gets a new one.
+/// A bucket's number in keys on disk. A bucket that is created again under the same name gets a new
+/// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u32);
 

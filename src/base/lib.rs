@@ -1,5 +1,5 @@
-//! The lowest layer provides ids, limits, clocks, codecs, randomness and redaction. It depends on no other part of the
-//! product.
+//! The lowest layer provides ids, limits, clocks, codecs, randomness and redaction. It depends on
+//! no other part of the product.
 
 pub mod allocator;
 pub mod backoff;

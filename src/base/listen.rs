@@ -1,6 +1,6 @@
-//! The addresses on which a node listens: `https://ADDRESS:PORT` anywhere, and `http://ADDRESS:PORT` only on loopback,
-//! because a token would be readable on any other network. The scheme is mandatory, so that nothing guesses whether a
-//! token travels in the clear.
+//! The addresses on which a node listens: `https://ADDRESS:PORT` anywhere, and
+//! `http://ADDRESS:PORT` only on loopback, because a token would be readable on any other network.
+//! The scheme is mandatory, so that nothing guesses whether a token travels in the clear.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -53,8 +53,8 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// What another machine must listen on to be reachable like one that listens on `urls`: each port once, on all
-/// addresses. Empty if all of `urls` are on loopback.
+/// What another machine must listen on to be reachable like one that listens on `urls`: each port
+/// once, on all addresses. Empty if all of `urls` are on loopback.
 pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     let mut all: Vec<Listen> = Vec::new();
     let reached = urls.iter().filter_map(|url| Listen::parse(url).ok());
@@ -80,7 +80,8 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     all
 }
 
-/// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`, the machine's own.
+/// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`,
+/// the machine's own.
 pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else {
         return url.to_owned();

@@ -12,21 +12,21 @@ use rustix::fs::SealFlags;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::Signal;
 
-/// Ignores `SIGXFSZ`, so that a write beyond the file size limit fails instead of silently killing the process.
-/// Children inherit this. Call it once, before the process has threads.
+/// Ignores `SIGXFSZ`, so that a write beyond the file size limit fails instead of silently killing
+/// the process. Children inherit this. Call it once, before the process has threads.
 pub fn outlive_file_limit() {
     /// `SIG_IGN` of `signal.h`.
     const IGNORE: usize = 1;
     unsafe extern "C" {
         fn signal(number: c_int, handler: usize) -> usize;
     }
-    // SAFETY: `SIG_IGN` is not a function, so none of our code runs in a signal handler. The kernel refuses an invalid
-    // number.
+    // SAFETY: `SIG_IGN` is not a function, so none of our code runs in a signal handler. The kernel
+    // refuses an invalid number.
     let _before = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
 }
 
-/// Maps the beginning of a file as atomics shared between processes, until this process ends. `None` if the kernel
-/// refuses. The file must be long enough, and sealed against shrinking.
+/// Maps the beginning of a file as atomics shared between processes, until this process ends.
+/// `None` if the kernel refuses. The file must be long enough, and sealed against shrinking.
 pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
     const READ_WRITE: c_int = 3;
@@ -45,8 +45,8 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     if bytes == 0 || file.metadata().ok()?.len() < bytes as u64 {
         return None;
     }
-    // SAFETY: a new mapping anywhere (no address is asked for) overlaps nothing; the descriptor is open, and the kernel
-    // checks the rest.
+    // SAFETY: a new mapping anywhere (no address is asked for) overlaps nothing; the descriptor is
+    // open, and the kernel checks the rest.
     let at = unsafe {
         mmap(
             std::ptr::null_mut(),
@@ -60,14 +60,15 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     if at.is_null() || at as isize == -1 {
         return None;
     }
-    // SAFETY: the mapping is page-aligned, that long, readable and writable, and is never unmapped. All bit patterns are
-    // numbers, and whoever else writes there, in this process or another, does so by atomics or by the kernel's copies,
-    // which atomics allow. The file is sealed against shrinking (`flight::make`), so that no access faults.
+    // SAFETY: the mapping is page-aligned, that long, readable and writable, and is never unmapped.
+    // All bit patterns are numbers, and whoever else writes there, in this process or another, does
+    // so by atomics or by the kernel's copies, which atomics allow. The file is sealed against
+    // shrinking (`flight::make`), so that no access faults.
     Some(unsafe { std::slice::from_raw_parts(at.cast::<AtomicU64>(), count) })
 }
 
-/// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per number, before the
-/// process opens anything that could get the same number.
+/// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per
+/// number, before the process opens anything that could get the same number.
 pub fn inherited(number: c_int) -> Option<std::fs::File> {
     // This program seals no other file.
     let seals = |seen: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(seen).ok();
@@ -103,9 +104,11 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
     if number <= 2 {
         return None;
     }
-    // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not open.
+    // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
+    // open.
     is_ours(unsafe { BorrowedFd::borrow_raw(number) })?;
-    // SAFETY: it is open, and of a kind that only the parent creates, for this process alone (the contract above).
+    // SAFETY: it is open, and of a kind that only the parent creates, for this process alone (the
+    // contract above).
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 

@@ -1,5 +1,6 @@
-//! Shortens messages for display inside other messages. An error message has the form `CAUSE; OUTCOME; ADVICE`, and the
-//! outcome of one step may be untrue of the whole operation. No decision depends on these functions.
+//! Shortens messages for display inside other messages. An error message has the form
+//! `CAUSE; OUTCOME; ADVICE`, and the outcome of one step may be untrue of the whole operation. No
+//! decision depends on these functions.
 
 use std::fmt::Display;
 

@@ -1,5 +1,6 @@
-//! Translates between the compiler's names for our modules (`ringfort_store::journal`) and the names that users see
-//! (`ringfort::store::journal`). Log filters, stored log lines and crash fingerprints use the second form.
+//! Translates between the compiler's names for our modules (`ringfort_store::journal`) and the
+//! names that users see (`ringfort::store::journal`). Log filters, stored log lines and crash
+//! fingerprints use the second form.
 
 const IN_CODE: &str = "ringfort_";
 const FOR_USERS: &str = "ringfort::";
@@ -21,8 +22,8 @@ pub fn for_users(text: &str) -> String {
     shown + rest
 }
 
-/// A log filter that also matches the compiler's names. The original directives stay, because the root crate and explicit
-/// targets such as `ringfort::audit` have those names in the code too.
+/// A log filter that also matches the compiler's names. The original directives stay, because the
+/// root crate and explicit targets such as `ringfort::audit` have those names in the code too.
 pub fn filter_for_code(filter: &str) -> String {
     let mut all = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {

@@ -21,8 +21,9 @@ pub fn is_packaged() -> bool {
         .all(|path| Path::new(path).exists())
 }
 
-/// The path from which to start this program again. It names the running program even if its file was removed or
-/// replaced. Without `/proc`, as in an empty root, it is the path by which the program was started.
+/// The path from which to start this program again. It names the running program even if its file
+/// was removed or replaced. Without `/proc`, as in an empty root, it is the path by which the
+/// program was started.
 pub fn own() -> io::Result<PathBuf> {
     match std::env::current_exe() {
         Ok(path) if is_gone(&path.to_string_lossy()).is_none() => Ok(path),
@@ -31,7 +32,8 @@ pub fn own() -> io::Result<PathBuf> {
     }
 }
 
-/// The path of this program's file, if that was removed or replaced since the start. Does not touch the disk.
+/// The path of this program's file, if that was removed or replaced since the start. Does not touch
+/// the disk.
 pub fn replaced() -> Option<String> {
     is_gone(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
 }

@@ -81,7 +81,8 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok().filter(|port| *port > 0)?))
 }
 
-/// Whether an entry of `call_direct` covers `HOST:PORT`. An entry is that, a host, or a domain with a leading dot.
+/// Whether an entry of `call_direct` covers `HOST:PORT`. An entry is that, a host, or a domain with
+/// a leading dot.
 pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();

@@ -1,7 +1,8 @@
-//! Detects that this process was paused: stopped, swapped out or suspended. Requests that waited in its sockets
-//! meanwhile must not run, because their clients have given up.
+//! Detects that this process was paused: stopped, swapped out or suspended. Requests that waited in
+//! its sockets meanwhile must not run, because their clients have given up.
 //!
-//! A thread records heartbeats. A caller sees the pause from the age of the last one, even before that thread wakes.
+//! A thread records heartbeats. A caller sees the pause from the age of the last one, even before
+//! that thread wakes.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,8 @@ use crate::{flight, tasks, tick};
 
 /// Every second beat falls on a tick of the periodic checks.
 const BEAT: Duration = Duration::from_millis(125);
-/// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this long.
+/// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this
+/// long.
 pub const STANDSTILL: Duration = Duration::from_millis(500);
 /// For this long after a pause, requests that waited during it may still arrive.
 const AFTERMATH: Duration = Duration::from_millis(200);
@@ -57,7 +59,8 @@ pub(crate) fn beat(polls: &mut u64) {
     let _counted = standstills();
     flight::beat_process();
     LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
-    // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that is no hang.
+    // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that
+    // is no hang.
     let now = tasks::polls();
     if std::mem::replace(polls, now) != now {
         flight::note_polls();

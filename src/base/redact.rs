@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A secret: its `Debug` and `Display` say only that it is one. [`Redacted::reveal`] is the greppable way to use it.
+/// A secret: its `Debug` and `Display` say only that it is one. [`Redacted::reveal`] is the
+/// greppable way to use it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Redacted<T>(T);
 
@@ -28,8 +29,9 @@ impl<T> fmt::Display for Redacted<T> {
     }
 }
 
-/// Removes the credentials from the addresses in a text, so that only the host of `user:password@host` remains. Also
-/// removes queries, because signed URLs carry their signature there.
+/// Removes the credentials from the addresses in a text, so that only the host of
+/// `user:password@host` remains. Also removes queries, because signed URLs carry their signature
+/// there.
 pub fn addresses(text: &str) -> String {
     let text = &bare(text);
     let ends =
@@ -58,7 +60,8 @@ pub fn addresses(text: &str) -> String {
 
 /// Replaces the value of a secret parameter in a saved address.
 const REMOVED: &str = "REMOVED";
-/// A parameter counts as a secret if its name, without dashes and underscores, ends with one of these.
+/// A parameter counts as a secret if its name, without dashes and underscores, ends with one of
+/// these.
 const SECRET_ENDS: [&str; 10] = [
     "sig",
     "signature",
@@ -71,7 +74,8 @@ const SECRET_ENDS: [&str; 10] = [
     "secretkey",
     "subscriptionkey",
 ];
-/// These count only as the whole name, because `zipcode` and `sortkey` are no secrets. Nor is `code=SE`.
+/// These count only as the whole name, because `zipcode` and `sortkey` are no secrets. Nor is
+/// `code=SE`.
 const SECRET_NAMES: [&str; 5] = ["key", "code", "pwd", "pass", "auth"];
 
 const SECRET_BYTES_MIN: usize = 6;
@@ -82,7 +86,8 @@ fn is_secret(parameter: &str, value: &str) -> bool {
         || SECRET_ENDS.iter().any(|end| name.ends_with(end))
 }
 
-/// An address without the values of the parameters that are named like secrets. The others may say what to fetch.
+/// An address without the values of the parameters that are named like secrets. The others may say
+/// what to fetch.
 pub fn secret_parameters(address: &str) -> String {
     let Some((place, query)) = address
         .split_once('?')
@@ -111,8 +116,8 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
         .collect()
 }
 
-/// In full URLs, removes everything between the scheme and the host, whatever characters a password has, and every
-/// query.
+/// In full URLs, removes everything between the scheme and the host, whatever characters a password
+/// has, and every query.
 fn bare(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;

@@ -1,5 +1,5 @@
-//! Rules for the texts in the API's JSON. A field names its rule with `#[schemars(transform = schema::time)]`. On a list,
-//! the rule holds for each item.
+//! Rules for the texts in the API's JSON. A field names its rule with
+//! `#[schemars(transform = schema::time)]`. On a list, the rule holds for each item.
 
 use schemars::Schema;
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Cheap to clone. A mutable borrow copies the value if it is shared. It is serialised as the value itself.
+/// Cheap to clone. A mutable borrow copies the value if it is shared. It is serialised as the value
+/// itself.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Shared<T>(Arc<T>);
 

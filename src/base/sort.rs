@@ -1,7 +1,8 @@
 //! Stable sorting for code that is not on the path of a device's request.
 //!
-//! `slice::sort_by` instantiates the whole algorithm for each closure. These functions sort indexes through a trait
-//! object, so all callers share one instance. That costs an allocation, and an indirect call for each comparison.
+//! `slice::sort_by` instantiates the whole algorithm for each closure. These functions sort indexes
+//! through a trait object, so all callers share one instance. That costs an allocation, and an
+//! indirect call for each comparison.
 
 use std::cmp::Ordering;
 use std::mem;

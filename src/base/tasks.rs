@@ -1,6 +1,6 @@
-//! Counts the running tasks, their busy time and their failures, by name. The process has one table, as it has one
-//! runtime. The table lives in `base` because `net` and `control` have tasks too. Each layer spawns in one place,
-//! through this module.
+//! Counts the running tasks, their busy time and their failures, by name. The process has one
+//! table, as it has one runtime. The table lives in `base` because `net` and `control` have tasks
+//! too. Each layer spawns in one place, through this module.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -231,7 +231,8 @@ pub fn running() -> usize {
         .sum()
 }
 
-/// How often the runtime has polled a task so far. Blocking threads do not count: they go on when it hangs.
+/// How often the runtime has polled a task so far. Blocking threads do not count: they go on when
+/// it hangs.
 pub fn polls() -> u64 {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
     all.values()
@@ -293,8 +294,8 @@ pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'stati
     Metered::new(enter(group_named(name, Kind::Once)), task)
 }
 
-/// A task that the node cannot run without and that cannot be restarted. After a panic, `end` gets the name and the
-/// message, and must end the process.
+/// A task that the node cannot run without and that cannot be restarted. After a panic, `end` gets
+/// the name and the message, and must end the process.
 pub fn vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,

@@ -1,5 +1,5 @@
-//! Timers for periodic checks. They fire at multiples of their period since one instant, so that an idle process wakes once
-//! for all that are due. A wake-up costs more than most checks do.
+//! Timers for periodic checks. They fire at multiples of their period since one instant, so that an
+//! idle process wakes once for all that are due. A wake-up costs more than most checks do.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -29,7 +29,8 @@ fn rest_of(period: Duration, elapsed: Duration) -> Duration {
     period - Duration::from_nanos_u128(elapsed.as_nanos() % period.as_nanos())
 }
 
-/// Like [`next`], for a loop that other events interrupt. The first tick comes at once, and missed ones count as one.
+/// Like [`next`], for a loop that other events interrupt. The first tick comes at once, and missed
+/// ones count as one.
 pub struct Ticks {
     period: Duration,
     due: Instant,

@@ -1,7 +1,8 @@
-//! Time as an input: the only place that reads a clock. Each clock has its own type, so that two cannot be mixed.
+//! Time as an input: the only place that reads a clock. Each clock has its own type, so that two
+//! cannot be mixed.
 //!
-//! The wall clock can jump. It dates events, expires values and orders concurrent writes to `lww` buckets. Timeouts and
-//! leases use the monotonic clocks.
+//! The wall clock can jump. It dates events, expires values and orders concurrent writes to `lww`
+//! buckets. Timeouts and leases use the monotonic clocks.
 
 mod clocks;
 
@@ -28,7 +29,8 @@ pub fn moved_ms() -> i64 {
     MOVED_MS.load(Ordering::Relaxed)
 }
 
-/// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does not reach.
+/// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does
+/// not reach.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one reader of the wall clock"
@@ -55,7 +57,8 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the year 9999.
+/// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the
+/// year 9999.
 pub fn rfc3339(wall_ms: u64) -> String {
     const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"

@@ -84,7 +84,8 @@ pub fn short_duration(ms: u64) -> String {
     )
 }
 
-/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused: is it seconds?
+/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused:
+/// is it seconds?
 ///
 /// # Errors
 /// A sentence saying what is expected.

@@ -1,5 +1,6 @@
-//! Opens the files that a user names on the command line, the way Unix tools do: `-`, `/dev/stdout`, pipes, devices and
-//! symbolic links all work. The files that a node reads have stricter rules, in [`super::file`].
+//! Opens the files that a user names on the command line, the way Unix tools do: `-`,
+//! `/dev/stdout`, pipes, devices and symbolic links all work. The files that a node reads have
+//! stricter rules, in [`super::file`].
 
 use std::fs::{File, Metadata, Permissions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -32,7 +33,8 @@ fn descriptor(path: &Path) -> Option<usize> {
     })
 }
 
-/// Opening a standard stream by its name would lose its position, and fails for a socket or another user's pipe.
+/// Opening a standard stream by its name would lose its position, and fails for a socket or another
+/// user's pipe.
 fn duplicate(stream: impl AsFd) -> io::Result<File> {
     stream.as_fd().try_clone_to_owned().map(File::from)
 }
@@ -55,7 +57,8 @@ pub fn is_stream(path: &Path) -> bool {
     path == Path::new("-") || descriptor(path).is_some() || is_special
 }
 
-/// Appends a suffix to a file's name. A name that would become too long is shortened and stays unique.
+/// Appends a suffix to a file's name. A name that would become too long is shortened and stays
+/// unique.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {
@@ -94,7 +97,8 @@ pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
     output.finish()
 }
 
-/// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it, counts as new.
+/// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it,
+/// counts as new.
 pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0)
     {
@@ -106,7 +110,8 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, Privacy::Secret)
 }
 
-/// A file that a command writes. Where its directory allows it, a regular file changes only at [`Output::finish`].
+/// A file that a command writes. Where its directory allows it, a regular file changes only at
+/// [`Output::finish`].
 pub struct Output {
     file: File,
     kind: Kind,
@@ -132,8 +137,9 @@ impl Output {
         Self::open(path, privacy, false)
     }
 
-    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and leaves one after a failure.
-    /// The caller must verify the content, and call [`Self::read_kept`] before it writes.
+    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and leaves
+    /// one after a failure. The caller must verify the content, and call [`Self::read_kept`] before
+    /// it writes.
     pub fn resume(path: &Path) -> io::Result<Self> {
         Self::open(path, Privacy::Public, true)
     }
@@ -280,7 +286,8 @@ impl Output {
             }
             renamed => renamed?,
         }
-        // A directory may be writable and not readable, and some network file systems cannot sync one.
+        // A directory may be writable and not readable, and some network file systems cannot sync
+        // one.
         let _best_effort =
             File::open(directory_of(target)).and_then(|directory| directory.sync_all());
         self.kind = Kind::Stream;
@@ -288,7 +295,8 @@ impl Output {
     }
 }
 
-/// Opens a regular file of this user. Another user could have placed any other there, and change it later.
+/// Opens a regular file of this user. Another user could have placed any other there, and change it
+/// later.
 fn open_own(path: &Path) -> Option<File> {
     let file = open_exactly(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
     let about = file.metadata().ok()?;

@@ -24,11 +24,12 @@ pub enum TokenCommand {
     Create {
         /// Its name for people
         name: String,
-        /// What it opens: device:read, device:write, data:read, data, routes, operate, support, admin
+        /// What it opens: device:read, device:write, data:read, data, routes, operate, support,
+        /// admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
-        /// The data that it reaches, such as `readings`, `readings/site-7/` for the keys that begin with `site-7/`,
-        /// `document:NAME` or `sink:NAME`; may be repeated [default: all data]
+        /// The data that it reaches, such as `readings`, `readings/site-7/` for the keys that begin
+        /// with `site-7/`, `document:NAME` or `sink:NAME`; may be repeated [default: all data]
         #[arg(long, value_name = "BUCKET[/PREFIX]")]
         only: Vec<String>,
         /// How long it is valid, such as 90d [default: for ever]
@@ -59,7 +60,8 @@ pub enum UserCommand {
     Create {
         /// The name
         name: String,
-        /// What the user may do: admin, data, data:read (sees data, changes nothing), operate, support; app and app:read open the app's pages
+        /// What the user may do: admin, data, data:read (sees data, changes nothing), operate,
+        /// support; app and app:read open the app's pages
         #[arg(long = "scope", default_value = "admin", value_delimiter = ',')]
         scopes: Vec<String>,
         /// The groups that the app sees in `ctx.user.groups`
@@ -85,7 +87,8 @@ pub enum UserCommand {
     Set {
         /// The name
         name: String,
-        /// Replace the list of what the user may do: admin, data, data:read, operate, support, app, app:read
+        /// Replace the list of what the user may do: admin, data, data:read, operate, support, app,
+        /// app:read
         #[arg(long = "scope", value_delimiter = ',')]
         scopes: Option<Vec<String>>,
         /// Replace the groups that the app sees; "" removes all

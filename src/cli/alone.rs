@@ -1,5 +1,6 @@
-//! `ringfort alone NAME -- COMMAND`: of all machines that run this line, one runs the command. It waits for its turn, renews
-//! the lease while the command runs, and stops the command before the lease ends. `guard` makes sure of the last part.
+//! `ringfort alone NAME -- COMMAND`: of all machines that run this line, one runs the command. It
+//! waits for its turn, renews the lease while the command runs, and stops the command before the
+//! lease ends. `guard` makes sure of the last part.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -36,7 +37,8 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// How long one question for the turn waits. A longer one could win the turn after this process was killed.
+/// How long one question for the turn waits. A longer one could win the turn after this process was
+/// killed.
 const ASK_EVERY: Duration = Duration::from_millis(300);
 /// A node answers within this time also during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);

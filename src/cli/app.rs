@@ -444,7 +444,8 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
     );
 }
 
-/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an entry.
+/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an
+/// entry.
 pub(crate) fn format_log_line(
     Line {
         at,

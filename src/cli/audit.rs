@@ -1,4 +1,5 @@
-//! `ringfort audit`: who changed what, with every hash checked here and not only where the entries are kept.
+//! `ringfort audit`: who changed what, with every hash checked here and not only where the entries
+//! are kept.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ pub struct AuditArguments {
     /// Go on with new entries as they come; with --json one document a line
     #[arg(long)]
     follow: bool,
-    /// Only changes of users, tokens and their rights; this list has its own numbers and is kept longer
+    /// Only changes of users, tokens and their rights; this list has its own numbers and is kept
+    /// longer
     #[arg(long)]
     access: bool,
     /// Sign-ins, sign-outs and what readers do; this list has its own numbers

@@ -30,7 +30,8 @@ use ringfort_proto::kv::backup;
 /// `ringfort backup`.
 #[derive(Args, Debug)]
 pub struct BackupArguments {
-    /// The file, or a directory that gets one with the time in its name; `-` writes to standard output
+    /// The file, or a directory that gets one with the time in its name; `-` writes to standard
+    /// output
     pub to: PathBuf,
 }
 
@@ -61,7 +62,8 @@ pub struct RestoreArguments {
     /// If the bucket exists, replace its content with that of the backup
     #[arg(long, requires = "bucket")]
     pub replace: bool,
-    /// The new cluster replaces the site at once. Otherwise it is a copy that contacts no server, until `ringfort promote`
+    /// The new cluster replaces the site at once. Otherwise it is a copy that contacts no server,
+    /// until `ringfort promote`
     #[arg(long, conflicts_with = "bucket")]
     pub promote: bool,
     /// What the bucket is called here
@@ -76,7 +78,8 @@ pub struct RestoreArguments {
     /// Leave the app out, as when its signature is refused
     #[arg(long)]
     pub without_app: bool,
-    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only with --s3 or --listed
+    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only
+    /// with --s3 or --listed
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 }

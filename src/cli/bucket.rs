@@ -42,31 +42,37 @@ pub enum BucketCommand {
 pub struct DefinitionArguments {
     /// Its name
     name: String,
-    /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps both, `strong` puts
-    /// them in one order, so compare-and-set holds. `map` merges the fields of JSON objects. `register` gives each id one holder.
-    /// `file` holds files of up to 1 GiB. `queue` hands jobs to workers
+    /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps
+    /// both, `strong` puts them in one order, so compare-and-set holds. `map` merges the fields of
+    /// JSON objects. `register` gives each id one holder. `file` holds files of up to 1 GiB.
+    /// `queue` hands jobs to workers
     #[arg(long)]
     kind: Option<String>,
     /// How many machines keep a copy of each value
     #[arg(long)]
     n: Option<u8>,
-    /// How many of these copies must answer a read; always a majority for `strong`, `register`, `file` and `queue`
+    /// How many of these copies must answer a read; always a majority for `strong`, `register`,
+    /// `file` and `queue`
     #[arg(long)]
     r: Option<u8>,
-    /// How many of these copies must be on disk before a write is confirmed; always a majority for `strong`, `register`, `file` and `queue`
+    /// How many of these copies must be on disk before a write is confirmed; always a majority for
+    /// `strong`, `register`, `file` and `queue`
     #[arg(long)]
     w: Option<u8>,
-    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register`, `file` and `queue`
+    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register`, `file`
+    /// and `queue`
     #[arg(long)]
     ttl: Option<String>,
     /// A label without an effect: losable, normal or critical
     #[arg(long)]
     class: Option<String>,
-    /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for more; it cannot change later
+    /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for
+    /// more; it cannot change later
     #[arg(long = "field", value_name = "NAME=strong", value_parser = field)]
     fields: Vec<(String, String)>,
-    /// `prefix` stores all keys with the same text before the first `/` together, such as the readings of one device, so
-    /// that a list of them is fast. It cannot change later [default: key]
+    /// `prefix` stores all keys with the same text before the first `/` together, such as the
+    /// readings of one device, so that a list of them is fast. It cannot change later [default:
+    /// key]
     #[arg(long, value_name = "key|prefix")]
     partition_by: Option<String>,
 }

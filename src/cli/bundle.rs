@@ -1,4 +1,5 @@
-//! `ringfort bundle`: all that is known of the cluster in one file for the vendor's support, and what support does with it.
+//! `ringfort bundle`: all that is known of the cluster in one file for the vendor's support, and
+//! what support does with it.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
@@ -60,7 +61,8 @@ pub enum BundleCommand {
     },
     /// Check a bundle that came from a site, unpack it and open its report
     Open {
-        /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads standard input
+        /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads
+        /// standard input
         #[arg(value_name = "FILE", required = true)]
         bundle: Vec<PathBuf>,
         /// Your private key, as age-keygen made it, where the bundle is encrypted
@@ -104,7 +106,8 @@ pub struct Choice {
     /// Small enough for a mail
     #[arg(long)]
     small: bool,
-    /// Use pseudonyms for names and addresses; a file beside it, which stays here, says what they stand for
+    /// Use pseudonyms for names and addresses; a file beside it, which stays here, says what they
+    /// stand for
     #[arg(long)]
     hide_names: bool,
 }
@@ -242,7 +245,8 @@ async fn download(client: &Client, id: &str, to: &Path) -> Done {
     write_new(to, &answer.bytes().await?)
 }
 
-/// Writes what the pseudonyms stand for, where there are any: without it nobody understands the vendor's answer.
+/// Writes what the pseudonyms stand for, where there are any: without it nobody understands the
+/// vendor's answer.
 pub(crate) fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
     if made.names.is_empty() {
         return Ok(());
@@ -296,8 +300,8 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
     Ok(())
 }
 
-/// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a look whether it is what was
-/// packed.
+/// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a
+/// look whether it is what was packed.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
     let paths = in_order(paths)
         .map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
@@ -379,7 +383,8 @@ fn archive(
         .map_err(|error| bad(format!("this is no whole bundle ({error})")))
 }
 
-/// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and ignores one.
+/// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and
+/// ignores one.
 fn read_plain(
     parts: &[PathBuf],
     key: Option<&Path>,
@@ -481,7 +486,8 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     ))
 }
 
-/// Bundle, count of parts and number, of `BUNDLE.zip.part002of003`. Mail programs add a `(1)` before or behind the ending.
+/// Bundle, count of parts and number, of `BUNDLE.zip.part002of003`. Mail programs add a `(1)`
+/// before or behind the ending.
 fn part_of(path: &Path) -> Option<(&str, u16, u16)> {
     let (name, ending) = path.file_name()?.to_str()?.rsplit_once(".part")?;
     let (number, count) = ending.split_once("of")?;

@@ -1,4 +1,5 @@
-//! `ringfort ca`: the certificate of the cluster's authority, for clients that should trust it, and its replacement.
+//! `ringfort ca`: the certificate of the cluster's authority, for clients that should trust it, and
+//! its replacement.
 
 use std::path::{Path, PathBuf};
 
@@ -42,7 +43,8 @@ pub enum CaCommand {
     Status,
     /// Replace it, step 1: make a new authority; `ringfort ca` then prints both
     Prepare,
-    /// Step 2: use the new authority; a device that lacks it can no longer connect, and there is no way back
+    /// Step 2: use the new authority; a device that lacks it can no longer connect, and there is no
+    /// way back
     Switch,
     /// Step 3: stop trusting the old authority
     Finish,
@@ -64,7 +66,8 @@ pub struct ShowArguments {
 /// How to fetch it. `--url` says from where.
 #[derive(Args, Debug)]
 pub struct FetchArguments {
-    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a replacement, repeat it for the other one
+    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a
+    /// replacement, repeat it for the other one
     #[arg(long, value_name = "SHA256", required = true)]
     fingerprint: Vec<String>,
     /// Where to put it [default: standard output]
@@ -231,7 +234,8 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     }
 }
 
-/// An authority is replaced because its key may be stolen, so its connection cannot vouch for the next one.
+/// An authority is replaced because its key may be stolen, so its connection cannot vouch for the
+/// next one.
 fn only_asked(sent: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let all: Vec<&str> = sent
         .split_inclusive("-----END CERTIFICATE-----\n")

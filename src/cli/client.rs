@@ -1,5 +1,5 @@
-//! Sends the requests of commands to a node: over TLS, plain TCP on this machine, or the control socket. It turns each
-//! refusal into a message and an exit status.
+//! Sends the requests of commands to a node: over TLS, plain TCP on this machine, or the control
+//! socket. It turns each refusal into a message and an exit status.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -112,7 +112,8 @@ pub fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, SEGMENT).to_string()
 }
 
-/// Reads the value of a flag as the enum of a request. A wrong one has the exit status of a node's refusal.
+/// Reads the value of a flag as the enum of a request. A wrong one has the exit status of a node's
+/// refusal.
 pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
     T::deserialize(json!(given)).map_err(|error| {
         Failure::new(
@@ -317,8 +318,8 @@ impl Client {
         self.send_json(method, path, document).await?.json().await
     }
 
-    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. That is no failure, because
-    /// scripts repeat `create` to change a definition.
+    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. That is
+    /// no failure, because scripts repeat `create` to change a definition.
     pub(crate) async fn create(
         &self,
         path: &str,
@@ -356,7 +357,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// As [`Client::send`]. The answer before must have been read to its end; after an error the connection is spent.
+    /// As [`Client::send`]. The answer before must have been read to its end; after an error the
+    /// connection is spent.
     pub async fn send(
         &mut self,
         method: Method,

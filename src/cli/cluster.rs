@@ -114,8 +114,8 @@ pub struct RemoveArguments {
 pub struct ReplaceArguments {
     /// The machine that goes, by number or name
     old: String,
-    /// The new machine, if it has joined already and stores no data yet [default: the machine that is asked, if it stores
-    /// no data; otherwise the command for a new machine is printed]
+    /// The new machine, if it has joined already and stores no data yet [default: the machine that
+    /// is asked, if it stores no data; otherwise the command for a new machine is printed]
     new: Option<String>,
     /// How long that line is good, such as 24h, 7d at most
     #[arg(long, default_value = "24h")]

@@ -1,6 +1,7 @@
-//! Which node a client command talks to, with which token, and whom it trusts: `--url` and `--token-file`, then
-//! `RINGFORT_URL` and `RINGFORT_TOKEN`, then `./ringfort-dev/dev.json`, then the local control socket. Over HTTPS the
-//! authority is the one of `--ca`, of `RINGFORT_CA`, or of a node on this machine.
+//! Which node a client command talks to, with which token, and whom it trusts: `--url` and
+//! `--token-file`, then `RINGFORT_URL` and `RINGFORT_TOKEN`, then `./ringfort-dev/dev.json`, then
+//! the local control socket. Over HTTPS the authority is the one of `--ca`, of `RINGFORT_CA`, or of
+//! a node on this machine.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};

@@ -40,13 +40,15 @@ pub struct ListArguments {
     /// Only of this machine, by number or name
     #[arg(long)]
     node: Option<String>,
-    /// Only from this time on: a day (2026-11-29), a time (2026-11-29T06:00:00Z), or how long ago (10m)
+    /// Only from this time on: a day (2026-11-29), a time (2026-11-29T06:00:00Z), or how long ago
+    /// (10m)
     #[arg(long)]
     since: Option<String>,
     /// Up to then, written as for --since; a day is meant whole
     #[arg(long)]
     until: Option<String>,
-    /// Only reports in which a line of kind, reason, backtrace or log matches this regular expression
+    /// Only reports in which a line of kind, reason, backtrace or log matches this regular
+    /// expression
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
     /// Reports that say this somewhere, whatever the case of its letters

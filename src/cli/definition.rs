@@ -1,7 +1,7 @@
 //! What `create` and `set` have in common for fleets, sinks, sources and tasks.
 //!
-//! The API replaces these definitions as a whole. So `create` applies its options to an empty definition, and `set`
-//! applies them to the one that it has just read.
+//! The API replaces these definitions as a whole. So `create` applies its options to an empty
+//! definition, and `set` applies them to the one that it has just read.
 
 use clap::{Arg, Args};
 
@@ -19,7 +19,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// An interval replaces a cron expression with its zone, and a cron expression replaces an interval.
+    /// An interval replaces a cron expression with its zone, and a cron expression replaces an
+    /// interval.
     pub(crate) fn apply_to(&self, current: Self) -> Self {
         if self.every.is_some() {
             return self.clone();
@@ -46,7 +47,8 @@ pub(crate) fn given_or(given: &[String], current: Vec<String>) -> Vec<String> {
     }
 }
 
-/// Removes the default from the help of an option that `set` shares with `create`, because `set` applies no defaults.
+/// Removes the default from the help of an option that `set` shares with `create`, because `set`
+/// applies no defaults.
 pub(crate) fn hide_default(option: Arg) -> Arg {
     let help = option
         .get_help()

@@ -1,6 +1,7 @@
-//! `ringfort dev`: a cluster with everything under one directory, for trying it out. Its nodes are ordinary ones, each in
-//! its own process group; `dev` only starts them, imports, writes `dev.json` and stops them again. It says what it does in
-//! a few lines; what the nodes print goes into a file of each.
+//! `ringfort dev`: a cluster with everything under one directory, for trying it out. Its nodes are
+//! ordinary ones, each in its own process group; `dev` only starts them, imports, writes `dev.json`
+//! and stops them again. It says what it does in a few lines; what the nodes print goes into a file
+//! of each.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -66,7 +67,8 @@ pub struct DevArguments {
     /// Directory for everything; made where it is missing
     #[arg(long, value_name = "DIR", default_value = DEV_DIR)]
     data: PathBuf,
-    /// Port of the first machine for devices and programs; those of the others, among machines and of the app's pages follow
+    /// Port of the first machine for devices and programs; those of the others, among machines and
+    /// of the app's pages follow
     #[arg(long, default_value_t = 7480)]
     port: u16,
     /// Import a file after the start; may be repeated
@@ -213,8 +215,8 @@ fn has_old_ports(nodes: &[DevNode]) -> Done {
     }
 }
 
-/// Says that a port for devices is taken before any node starts. One among nodes may be free again in a moment: a node tries
-/// that again by itself.
+/// Says that a port for devices is taken before any node starts. One among nodes may be free again
+/// in a moment: a node tries that again by itself.
 fn has_ports(nodes: &[DevNode]) -> Done {
     for port in nodes.iter().map(|node| node.http) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
@@ -291,8 +293,8 @@ async fn watch(nodes: &mut [DevNode]) -> Done {
     std::future::pending().await
 }
 
-/// Starts the nodes that are there, and has the others join; returns when every one serves and sees every other, and the
-/// data is where it is to be.
+/// Starts the nodes that are there, and has the others join; returns when every one serves and sees
+/// every other, and the data is where it is to be.
 async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: bool) -> Done {
     let failed = |error: io::Error| Failure::io(arguments.data.display(), &error);
     for node in nodes
@@ -337,8 +339,9 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     Ok(())
 }
 
-/// The tokens of the last run. Its `dev.json` goes out of the way: who waits for the file must not find an old one. It
-/// is kept under another name until the new one is there, so that a start that fails loses no token.
+/// The tokens of the last run. Its `dev.json` goes out of the way: who waits for the file must not
+/// find an old one. It is kept under another name until the new one is there, so that a start that
+/// fails loses no token.
 fn put_aside(dir: &Path) -> io::Result<Option<Before>> {
     match std::fs::rename(dir.join(DEV_FILE), dir.join(DEV_FILE_BEFORE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -440,7 +443,8 @@ async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks again.
+/// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks
+/// again.
 async fn order(
     local: &Client,
     method: Method,
@@ -484,7 +488,8 @@ async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<Stri
     Ok(read::<CreatedToken>(&made)?.token)
 }
 
-/// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
+/// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not
+/// there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
     let user = PutUserRequest {
         password: None,

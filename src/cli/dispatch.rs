@@ -19,7 +19,8 @@ use crate::{
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
 
-/// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a future compiles it.
+/// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a
+/// future compiles it.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;

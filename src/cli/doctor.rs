@@ -1,4 +1,5 @@
-//! `ringfort doctor`: asks a running node to check itself, or checks the directory of a stopped one.
+//! `ringfort doctor`: asks a running node to check itself, or checks the directory of a stopped
+//! one.
 
 use std::io::BufRead;
 use std::path::Path;
@@ -23,7 +24,8 @@ pub struct DoctorArguments {
     /// Where the machine is
     #[command(flatten)]
     place: RunArguments,
-    /// Show the damage, ask you to confirm, repair it and list what is lost; first stop Ringfort on this machine
+    /// Show the damage, ask you to confirm, repair it and list what is lost; first stop Ringfort on
+    /// this machine
     #[arg(long)]
     accept_loss: bool,
 }

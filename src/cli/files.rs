@@ -35,7 +35,8 @@ pub enum FileCommand {
         bucket: String,
         /// The key
         key: String,
-        /// The file or directory to write to; `-` is standard output [default: the last part of the key]
+        /// The file or directory to write to; `-` is standard output [default: the last part of the
+        /// key]
         to: Option<PathBuf>,
     },
     /// List files with size, time and SHA-256
@@ -122,7 +123,8 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
             key,
             if_match,
         } => {
-            // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad file was deleted.
+            // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad
+            // file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
             let response = client
                 .send(

@@ -53,7 +53,8 @@ pub enum FleetCommand {
         /// Requests a second of one device [default: 100]
         #[arg(long, value_name = "COUNT")]
         rate: Option<u32>,
-        /// What one device may write in an hour, such as 1GiB or none [default: as it is; 64MiB for a new fleet]
+        /// What one device may write in an hour, such as 1GiB or none [default: as it is; 64MiB for
+        /// a new fleet]
         #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
         volume: Option<u64>,
     },

@@ -1,4 +1,5 @@
-//! `ringfort hub`: this site's check-ins with its vendor, the vendor's requests for bundles, and its offers.
+//! `ringfort hub`: this site's check-ins with its vendor, the vendor's requests for bundles, and
+//! its offers.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -113,7 +114,8 @@ async fn send(client: &Client, choice: &bundle::Choice) -> Done {
 
 /// Prints the current offer, and returns the condition that pins it.
 async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferCondition, Failure> {
-    // A check-in also fails if only its mail does. The node asks the vendor again before it installs.
+    // A check-in also fails if only its mail does. The node asks the vendor again before it
+    // installs.
     let checked_in = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {

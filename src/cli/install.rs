@@ -1,5 +1,6 @@
-//! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away again. Whatever was made is
-//! listed in `LIST`, so that nothing of somebody else's is removed. With the Debian package, see `package`.
+//! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away
+//! again. Whatever was made is listed in `LIST`, so that nothing of somebody else's is removed.
+//! With the Debian package, see `package`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -66,7 +67,8 @@ pub struct InstallArguments {
     /// Address for devices and programs; may be repeated [default: https://0.0.0.0:7480]
     #[arg(long, value_name = "URL")]
     listen: Vec<String>,
-    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that contains it
+    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that
+    /// contains it
     #[arg(long, value_name = "TOKEN")]
     join: Option<String>,
     /// The machine's name for people [default: the host's name]
@@ -75,7 +77,8 @@ pub struct InstallArguments {
     /// What fails together with this machine, such as a rack
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
-    /// Add a server to the cluster's `may_call`, which only a machine's owner can do; may be repeated
+    /// Add a server to the cluster's `may_call`, which only a machine's owner can do; may be
+    /// repeated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_server)]
     may_call: Vec<String>,
     /// List what would be written and run, and change nothing
@@ -459,7 +462,8 @@ fn last_lines() -> String {
         .map(|output| output.stdout)
         .unwrap_or_default();
     let said = String::from_utf8_lossy(&lines);
-    // A start that is refused says why in one sentence. The lines around it are about its crash report.
+    // A start that is refused says why in one sentence. The lines around it are about its crash
+    // report.
     let sentence = said
         .lines()
         .rev()
@@ -467,7 +471,8 @@ fn last_lines() -> String {
     sentence.unwrap_or(said.trim()).to_owned()
 }
 
-/// A machine that served before a join failed must serve after it, with the configuration that it had.
+/// A machine that served before a join failed must serve after it, with the configuration that it
+/// had.
 fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
     let before = configured.map(|bytes| Piece {
         path: config::DEFAULT_FILE,

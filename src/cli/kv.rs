@@ -48,7 +48,8 @@ pub enum KvCommand {
         /// Add this value and keep those that are there; only in buckets of kind `siblings`
         #[arg(long)]
         blind: bool,
-        /// Store it only if the key still has this ETag, else exit with 65; for buckets of kind `strong`
+        /// Store it only if the key still has this ETag, else exit with 65; for buckets of kind
+        /// `strong`
         #[arg(long, value_name = "ETAG", value_parser = quoted)]
         if_match: Option<String>,
         /// Store it only if the key has no value, else exit with 65; for buckets of kind `strong`
@@ -78,7 +79,8 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
-        /// Delete it only if it still has this ETag, else exit with 65; for buckets of kind `strong`
+        /// Delete it only if it still has this ETag, else exit with 65; for buckets of kind
+        /// `strong`
         #[arg(long, value_name = "ETAG", value_parser = quoted)]
         if_match: Option<String>,
     },

@@ -1,5 +1,5 @@
-//! The command line has one file for each family of commands. [`client`] talks to a node, and [`output`] writes to the
-//! terminal.
+//! The command line has one file for each family of commands. [`client`] talks to a node, and
+//! [`output`] writes to the terminal.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -102,7 +102,8 @@ pub struct Global {
     /// The address of a machine, such as `https://host.example:7480`
     #[arg(long, global = true, value_name = "URL")]
     pub url: Option<String>,
-    /// A file with the token in its first line; `-` reads standard input, `credential:NAME` a systemd credential
+    /// A file with the token in its first line; `-` reads standard input, `credential:NAME` a
+    /// systemd credential
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// The certificate of the cluster, as `ringfort ca` prints it
@@ -234,7 +235,8 @@ impl Arguments {
         Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
-    /// The same for completions and the manual: `help` names each command again, which would double them.
+    /// The same for completions and the manual: `help` names each command again, which would double
+    /// them.
     pub fn without_help() -> clap::Command {
         Self::grouped().disable_help_subcommand(true)
     }

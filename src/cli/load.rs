@@ -1,5 +1,6 @@
-//! `ringfort load`: what a node does under a given number of requests a second. `plan` says when which device asks for
-//! what, `lanes` asks, `tally` counts; docs/operation/load-testing.md is the page for users.
+//! `ringfort load`: what a node does under a given number of requests a second. `plan` says when
+//! which device asks for what, `lanes` asks, `tally` counts; docs/operation/load-testing.md is the
+//! page for users.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ mod tally;
 mod timer;
 mod waiters;
 
-/// Requests a second that a load run may ask for: more than two of the fastest machines would exchange.
+/// Requests a second that a load run may ask for: more than two of the fastest machines would
+/// exchange.
 const LOAD_RATE_MAX: u32 = 1_000_000;
 /// Seconds of a load run: a day, the longest cycle of a site.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
@@ -39,7 +41,8 @@ const LOAD_CONNECTIONS_MAX: usize = 60_000;
 /// Simulated devices: ids of twelve digits still fit a key many times over.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// Random bytes from which values are cut, beyond the size of one: enough starts that values differ.
+/// Random bytes from which values are cut, beyond the size of one: enough starts that values
+/// differ.
 const POOL_BYTES: usize = 64 * 1024;
 /// Between two looks at the figures.
 const BAR_EVERY: Duration = Duration::from_millis(250);
@@ -73,7 +76,8 @@ pub struct LoadArguments {
     /// First write a value for every device
     #[arg(long)]
     fill: bool,
-    /// Give each device a token of its own, in a fleet that lasts for this run; needs --url and the scope admin
+    /// Give each device a token of its own, in a fleet that lasts for this run; needs --url and the
+    /// scope admin
     #[arg(long)]
     fleet: bool,
     /// Open a new connection for each request, over HTTPS with a full handshake
@@ -186,8 +190,8 @@ impl LoadArguments {
 /// Runs `ringfort load`.
 ///
 /// # Errors
-/// Of the way to the node before the run; 3 where more than one request in a thousand failed or was missed, 4 where
-/// fewer did.
+/// Of the way to the node before the run; 3 where more than one request in a thousand failed or was
+/// missed, 4 where fewer did.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> Done {
     arguments.check(client.target())?;
     let shape = arguments.shape()?;
@@ -249,7 +253,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     judge(&tally).and_then(|()| waited.judge())
 }
 
-/// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where it is there.
+/// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where
+/// it is there.
 async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let shown = client
@@ -265,7 +270,8 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
-        // A device's token may not see definitions; whether there is a bucket shows with the first value.
+        // A device's token may not see definitions; whether there is a bucket shows with the first
+        // value.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
             let mut first = client.send(Method::GET, &path, &[], full_body("")).await?;

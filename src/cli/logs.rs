@@ -1,4 +1,5 @@
-//! `ringfort logs` and `ringfort log-level`: the log of all nodes from any of them, and what is logged for a time.
+//! `ringfort logs` and `ringfort log-level`: the log of all nodes from any of them, and what is
+//! logged for a time.
 
 use clap::Args;
 use hyper::Method;

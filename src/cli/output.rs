@@ -1,4 +1,5 @@
-//! What commands print: results to standard output, everything else to standard error. The only place that prints.
+//! What commands print: results to standard output, everything else to standard error. The only
+//! place that prints.
 
 use std::io::{IsTerminal, Write};
 
@@ -77,7 +78,8 @@ pub fn read<T: DeserializeOwned>(answer: &Value) -> Result<T, Failure> {
     })
 }
 
-/// Prints an answer for people. With `--json` it stays as it came, including fields that only a newer node has.
+/// Prints an answer for people. With `--json` it stays as it came, including fields that only a
+/// newer node has.
 pub fn answer<T: DeserializeOwned>(answer: &Value, as_json: bool, print: impl FnOnce(T)) -> Done {
     if as_json {
         json(answer)
@@ -87,7 +89,8 @@ pub fn answer<T: DeserializeOwned>(answer: &Value, as_json: bool, print: impl Fn
     Ok(())
 }
 
-/// Bytes of the result: unchanged for a file or a pipe, with control characters escaped for a terminal.
+/// Bytes of the result: unchanged for a file or a pipe, with control characters escaped for a
+/// terminal.
 ///
 /// # Errors
 /// Where standard output takes no more.

@@ -39,10 +39,12 @@ pub struct RunArguments {
     /// Address and port for the other machines of the cluster, or `none` [default: 0.0.0.0:7400]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub peer_listen: Option<String>,
-    /// If this machine is behind NAT: the address at which the others reach it, HOST or HOST:PORT; may be repeated
+    /// If this machine is behind NAT: the address at which the others reach it, HOST or HOST:PORT;
+    /// may be repeated
     #[arg(long, value_name = "ADDRESS")]
     pub advertise: Vec<String>,
-    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that contains it
+    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that
+    /// contains it
     #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
     /// What fails together with this machine, such as a rack
@@ -84,8 +86,9 @@ impl RunArguments {
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
-    /// The same for a command that writes to the data directory. Root takes no file that it merely found in another
-    /// user's data directory: that user could point `data` or `backup_dir` anywhere.
+    /// The same for a command that writes to the data directory. Root takes no file that it merely
+    /// found in another user's data directory: that user could point `data` or `backup_dir`
+    /// anywhere.
     ///
     /// # Errors
     /// A configuration failure, or [`Exit::Denied`].

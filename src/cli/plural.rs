@@ -1,4 +1,5 @@
-//! Accepts the plural of each noun: `buckets` is `bucket ls`, and `buckets show NAME` is `bucket show NAME`.
+//! Accepts the plural of each noun: `buckets` is `bucket ls`, and `buckets show NAME` is
+//! `bucket show NAME`.
 //!
 //! An alias cannot do this, because `invites` would then create an invite.
 
@@ -22,7 +23,8 @@ pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     argv
 }
 
-/// The index of `server` in `app server VERB`. In `app server NAME URL` and `app server NAME --remove`, a verb is a name.
+/// The index of `server` in `app server VERB`. In `app server NAME URL` and
+/// `app server NAME --remove`, a verb is a name.
 fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
@@ -56,7 +58,8 @@ fn replacement<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&
     }
 }
 
-/// Skips the general options and their values from `index` on. Returns the next argument with its index.
+/// Skips the general options and their values from `index` on. Returns the next argument with its
+/// index.
 fn next_operand<'a>(
     root: &Command,
     argv: &'a [OsString],

@@ -1,5 +1,5 @@
-//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal it asks nothing, and reads a secret
-//! from the first line of standard input.
+//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal it asks nothing,
+//! and reads a secret from the first line of standard input.
 
 use std::io;
 use std::io::{BufRead, IsTerminal, Read};
@@ -45,7 +45,8 @@ pub fn can_ask() -> bool {
     io::stdin().is_terminal() && output::is_terminal()
 }
 
-/// Asks somebody who sits at a terminal to type `word` before `what` happens, which cannot be undone. A script has decided.
+/// Asks somebody who sits at a terminal to type `word` before `what` happens, which cannot be
+/// undone. A script has decided.
 ///
 /// # Errors
 /// Where something else was typed.
@@ -115,7 +116,8 @@ impl Quiet {
     fn new() -> io::Result<Self> {
         let before = termios::tcgetattr(io::stdin())?;
         let mut quiet = before.clone();
-        // Without ISIG: a Ctrl-C comes as a key, so that the terminal is never left without an echo.
+        // Without ISIG: a Ctrl-C comes as a key, so that the terminal is never left without an
+        // echo.
         quiet
             .local_modes
             .remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);

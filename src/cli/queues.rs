@@ -1,5 +1,5 @@
-//! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job. A dead job has
-//! failed for good or has expired, and runs again only on request.
+//! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job.
+//! A dead job has failed for good or has expired, and runs again only on request.
 
 mod manage;
 mod work;
@@ -143,8 +143,8 @@ fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]
     )
 }
 
-/// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's fields and round its
-/// numbers.
+/// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's
+/// fields and round its numbers.
 async fn parse_jobs(response: Answer) -> Result<Jobs, Failure> {
     serde_json::from_slice(&response.bytes().await?).map_err(|error| {
         Failure::new(

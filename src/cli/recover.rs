@@ -1,4 +1,5 @@
-//! `ringfort recover control`: a survivor goes on alone after the majority of the voters is lost for ever.
+//! `ringfort recover control`: a survivor goes on alone after the majority of the voters is lost
+//! for ever.
 
 use clap::{Args, Subcommand};
 
@@ -14,7 +15,8 @@ use ringfort_diagnostics::recover::{Outcome, Survey};
 /// `ringfort recover`.
 #[derive(Subcommand, Debug)]
 pub enum RecoverCommand {
-    /// Make it possible again to change settings, after most machines that decide on them are lost for ever
+    /// Make it possible again to change settings, after most machines that decide on them are lost
+    /// for ever
     Control(RecoverArguments),
 }
 
@@ -32,7 +34,8 @@ pub struct RecoverArguments {
 /// Runs `ringfort recover`.
 ///
 /// # Errors
-/// 77 where it was only looked at, 69 where another node is to be asked instead, others where it could not work.
+/// 77 where it was only looked at, 69 where another node is to be asked instead, others where it
+/// could not work.
 pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
     let data = place.load_to_write()?.data();

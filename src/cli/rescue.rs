@@ -1,5 +1,6 @@
-//! `ringfort rescue`: why a node does not come up and how to go on, through the control socket where a node or its rescue
-//! console is there, else from the files of its directory, without any network.
+//! `ringfort rescue`: why a node does not come up and how to go on, through the control socket
+//! where a node or its rescue console is there, else from the files of its directory, without any
+//! network.
 
 use clap::Args;
 use hyper::Method;

@@ -1,5 +1,5 @@
-//! Secrets on their way in: from a file, a credential of the service manager or standard input, never from an argument,
-//! which every process of the machine can read.
+//! Secrets on their way in: from a file, a credential of the service manager or standard input,
+//! never from an argument, which every process of the machine can read.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -57,7 +57,8 @@ pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
         .map(String::from)
 }
 
-/// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the caller's own choice.
+/// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the
+/// caller's own choice.
 pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let io = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();

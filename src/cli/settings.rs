@@ -27,7 +27,8 @@ pub enum SettingCommand {
     Set {
         /// Such as backup_dir or mail_to; `config ls` shows all
         key: String,
-        /// Lists have commas. Leave it out for mail_password, oidc_secret and backup_s3_secret, which are asked for or read from standard input
+        /// Lists have commas. Leave it out for mail_password, oidc_secret and backup_s3_secret,
+        /// which are asked for or read from standard input
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
         /// Take the value from this file, such as the PEM text of mail_ca
@@ -60,7 +61,8 @@ pub enum SettingCommand {
     Contacts,
     /// Test a group of settings on every machine
     Test {
-        /// backups, s3, mail, hub, support, updates, snmp, address, web, cors, calls, syslog, oidc or guards, or one of their keys
+        /// backups, s3, mail, hub, support, updates, snmp, address, web, cors, calls, syslog, oidc
+        /// or guards, or one of their keys
         group: String,
     },
 }
@@ -148,7 +150,8 @@ pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
         .ok_or("write HOST:PORT, such as erp.example:443")
 }
 
-/// Keeps the servers that are allowed already, because a machine that joins must not stop the jobs of its cluster.
+/// Keeps the servers that are allowed already, because a machine that joins must not stop the jobs
+/// of its cluster.
 pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
     if servers.is_empty() {
         return Ok(());

@@ -113,7 +113,8 @@ pub struct SetArguments {
     /// Replace the list of buckets whose changes it delivers; repeat it for each
     #[arg(long)]
     bucket: Vec<String>,
-    /// The receiver's URL, `app:NAME` or `pull`; a change of server removes the stored Authorization value
+    /// The receiver's URL, `app:NAME` or `pull`; a change of server removes the stored
+    /// Authorization value
     #[arg(long, value_name = "URL|pull")]
     to: Option<String>,
     #[command(flatten)]
@@ -134,10 +135,12 @@ struct SinkOptions {
     /// Raise an alarm when a change has waited so long [default: 5m]
     #[arg(long, value_name = "DURATION")]
     behind: Option<String>,
-    /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or make one]
+    /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or
+    /// make one]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// A file with a token, or the whole Authorization value, in its first line [default: keep it while the server stays]
+    /// A file with a token, or the whole Authorization value, in its first line [default: keep it
+    /// while the server stays]
     #[arg(long, value_name = "FILE")]
     authorization_file: Option<PathBuf>,
     /// Remove the stored Authorization value

@@ -43,7 +43,8 @@ pub struct InviteArguments {
     /// What this cluster does with changes [default: both]
     #[arg(long, value_parser = DIRECTIONS)]
     direction: Option<String>,
-    /// Where the other site reaches this one; may be repeated [default: up to 16 addresses of the machines]
+    /// Where the other site reaches this one; may be repeated [default: up to 16 addresses of the
+    /// machines]
     #[arg(long, value_name = "URL")]
     address: Vec<String>,
     /// How long the invite works [default: 1h]

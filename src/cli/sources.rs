@@ -90,7 +90,8 @@ pub struct SetArguments {
 
 #[derive(Args, Debug)]
 struct SourceOptions {
-    /// The column or field that is the key; `A,B` joins several, as for an import [default: the first column]
+    /// The column or field that is the key; `A,B` joins several, as for an import [default: the
+    /// first column]
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     #[command(flatten)]
@@ -101,7 +102,8 @@ struct SourceOptions {
     /// The share of its rows that a mirror removes without an approval [default: 10]
     #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
-    /// A file with the token, or the whole Authorization value, in its first line [default: keep the stored one]
+    /// A file with the token, or the whole Authorization value, in its first line [default: keep
+    /// the stored one]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Remove the stored secret
@@ -125,7 +127,8 @@ struct SourceOptions {
     /// The file has no header, and these are its columns, such as id,name
     #[arg(long, value_name = "NAMES")]
     no_header: Option<String>,
-    /// Rows at the end that are no data; all others are then data [default: a doubtful row is rejected]
+    /// Rows at the end that are no data; all others are then data [default: a doubtful row is
+    /// rejected]
     #[arg(long, value_name = "COUNT")]
     skip_footer: Option<u32>,
 }

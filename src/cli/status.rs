@@ -146,7 +146,8 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// `asked` is the machine that answers. It knows its own uptime, but of the others only when it noticed their state.
+/// `asked` is the machine that answers. It knows its own uptime, but of the others only when it
+/// noticed their state.
 fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
     let head = [
         "MACHINE",
@@ -221,7 +222,8 @@ fn ago(since: &str) -> String {
     )
 }
 
-/// The release of the service on this machine. After an update it is not that of the installed program.
+/// The release of the service on this machine. After an update it is not that of the installed
+/// program.
 async fn running_release() -> Option<String> {
     let client = Client::new(
         Target::Socket(RunArguments::default().load().ok()?.control_socket()),

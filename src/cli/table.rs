@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// A field as a table shows it: the API's word for an enum, `yes` or `no`, a list with commas, `-` for none.
+/// A field as a table shows it: the API's word for an enum, `yes` or `no`, a list with commas, `-`
+/// for none.
 pub(crate) fn shown(field: impl Serialize) -> String {
     of_json(&json!(field))
 }

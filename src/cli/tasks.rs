@@ -84,7 +84,8 @@ pub struct SetArguments {
 struct TaskOptions {
     #[command(flatten)]
     schedule: Schedule,
-    /// The URL that gets a POST for each run, or `app:NAME` for an export of the app [default: workers take the runs]
+    /// The URL that gets a POST for each run, or `app:NAME` for an export of the app [default:
+    /// workers take the runs]
     #[arg(long, value_name = "URL")]
     call: Option<String>,
     /// How long after its time a run may still begin [default: 1h]

@@ -81,14 +81,16 @@ pub struct ImportArguments {
     pub bucket: String,
     /// The file: CSV, JSON or an .xlsx workbook, plain or gzip; `-` reads standard input
     pub file: PathBuf,
-    /// The field whose text is the key; `A,B` joins several, and `:row` numbers the rows. For JSON also a path such as
-    /// `device.serial`, or `results[].id` for rows inside an object [default: CSV: the first column; NDJSON: lines of an export]
+    /// The field whose text is the key; `A,B` joins several, and `:row` numbers the rows. For JSON
+    /// also a path such as `device.serial`, or `results[].id` for rows inside an object [default:
+    /// CSV: the first column; NDJSON: lines of an export]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
     /// How rows are written [default: by the file's extension; without one, by its content]
     #[arg(long)]
     pub format: Option<FileFormat>,
-    /// How letters are written, such as windows-1252 or cp850 [default: UTF-8, or what the file's mark says]
+    /// How letters are written, such as windows-1252 or cp850 [default: UTF-8, or what the file's
+    /// mark says]
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<String>,
     /// What stands between columns: one character, or `tab` [default: what the header row shows]
@@ -97,16 +99,19 @@ pub struct ImportArguments {
     /// The sheet of a workbook [default: the first visible sheet with data]
     #[arg(long, value_name = "NAME")]
     pub sheet: Option<String>,
-    /// Lines above the header; 0 takes the first line as the header [default: title lines are detected]
+    /// Lines above the header; 0 takes the first line as the header [default: title lines are
+    /// detected]
     #[arg(long, value_name = "COUNT")]
     pub skip_lines: Option<u32>,
     /// The file has no header, and these are its columns, such as id,name
     #[arg(long, value_name = "NAMES")]
     pub no_header: Option<String>,
-    /// Rows at the end that are no data; all others are then data [default: a doubtful row is rejected]
+    /// Rows at the end that are no data; all others are then data [default: a doubtful row is
+    /// rejected]
     #[arg(long, value_name = "COUNT")]
     pub skip_footer: Option<u32>,
-    /// Where rows that are not stored are written, with the reason of each [default: FILE.rejected.csv]
+    /// Where rows that are not stored are written, with the reason of each [default:
+    /// FILE.rejected.csv]
     #[arg(long, value_name = "FILE")]
     pub rejected: Option<PathBuf>,
     /// Continue after an interruption: do not change keys that have a value already
@@ -122,7 +127,8 @@ pub struct ImportArguments {
 pub struct ExportArguments {
     /// The bucket
     pub bucket: String,
-    /// The file: .csv, .tsv or .ndjson; a name that ends in .gz gets gzip [default: standard output]
+    /// The file: .csv, .tsv or .ndjson; a name that ends in .gz gets gzip [default: standard
+    /// output]
     pub file: Option<PathBuf>,
     /// How rows are written [default: by the file's name, else NDJSON]
     #[arg(long)]
@@ -133,7 +139,8 @@ pub struct ExportArguments {
     /// Write CSV so that its reader leaves every text as it is
     #[arg(long = "for", value_name = "READER")]
     pub reader: Option<Reader>,
-    /// What stands between columns of CSV: one character, or `tab` [default: a comma; a tab for .tsv]
+    /// What stands between columns of CSV: one character, or `tab` [default: a comma; a tab for
+    /// .tsv]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
 }
@@ -674,7 +681,8 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     if !answer.head.status.is_success() {
         return answer.bytes().await.map(drop);
     }
-    // An encoder that wrote to the file would end it when dropped, and a broken download would look complete.
+    // An encoder that wrote to the file would end it when dropped, and a broken download would look
+    // complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
     let attachment = answer

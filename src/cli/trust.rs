@@ -1,5 +1,5 @@
-//! Whom a client trusts over HTTPS: the authorities in a file, or, at the first contact, the one authority with a known
-//! fingerprint. There is no way to trust anyone.
+//! Whom a client trusts over HTTPS: the authorities in a file, or, at the first contact, the one
+//! authority with a known fingerprint. There is no way to trust anyone.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,8 @@ use crate::secret;
 use ringfort_base::exit::Exit;
 use ringfort_net::tls::verify;
 
-/// Bytes of the authorities that a client is given: the whole list of a Linux distribution is 220 KiB.
+/// Bytes of the authorities that a client is given: the whole list of a Linux distribution is 220
+/// KiB.
 const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
 
 /// Bytes of a SHA-256.

@@ -32,7 +32,8 @@ const SILENT_MAX: u32 = 120;
 pub enum UpdateCommand {
     /// Update all machines, one after the other
     Apply {
-        /// The signed file (`-` reads standard input), or the address of a vendor's list of releases [default: the list that `update_url` names]
+        /// The signed file (`-` reads standard input), or the address of a vendor's list of
+        /// releases [default: the list that `update_url` names]
         #[arg(value_name = "FILE|URL")]
         from: Option<PathBuf>,
         /// Return at once, without waiting for the machines
@@ -55,7 +56,8 @@ pub enum UpdateCommand {
     Rollback,
     /// Close the way back; it closes by itself after seven days
     Finish,
-    /// Use this release's formats now, instead of at the first use of a new feature; older programs are then refused
+    /// Use this release's formats now, instead of at the first use of a new feature; older programs
+    /// are then refused
     Raise,
 }
 

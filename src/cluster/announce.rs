@@ -17,14 +17,16 @@ use ringfort_runtime::error::NodeError;
 /// Where other nodes reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reached {
-    /// At the addresses that the operator configured, or at its only listening address. Empty if it does not listen.
+    /// At the addresses that the operator configured, or at its only listening address. Empty if it
+    /// does not listen.
     At(Vec<String>),
     /// At every address of this machine, on this port.
     Anywhere { port: u16 },
 }
 
 impl Reached {
-    /// The addresses as `host:port`. Empty if this machine currently has none that others could use.
+    /// The addresses as `host:port`. Empty if this machine currently has none that others could
+    /// use.
     pub fn addresses(&self, shared: &[IpAddr]) -> Vec<String> {
         match self {
             Self::At(addresses) => addresses.clone(),
@@ -32,8 +34,8 @@ impl Reached {
                 let mine = interfaces::announced(shared)
                     .into_iter()
                     .filter(|ip| !ip.is_loopback());
-                // A machine with many bridges has more addresses than the cluster stores. Only the operator knows which
-                // of them are reachable.
+                // A machine with many bridges has more addresses than the cluster stores. Only the
+                // operator knows which of them are reachable.
                 mine.map(|ip| SocketAddr::new(ip, *port).to_string())
                     .take(NODE_ADDRESSES_MAX)
                     .collect()
@@ -52,7 +54,8 @@ pub struct Declaration {
     pub zone: Option<String>,
     /// `None` keeps the weight that the cluster has.
     pub weight: Option<u32>,
-    /// A cluster-wide setting. It is proposed once per start, so if nodes disagree, the last one to start wins.
+    /// A cluster-wide setting. It is proposed once per start, so if nodes disagree, the last one to
+    /// start wins.
     pub layout_commit: Option<LayoutCommit>,
 }
 
@@ -121,7 +124,8 @@ impl Membership {
         failed
     }
 
-    /// The leader may have moved too. Whichever member has its old address can tell the two where the other is.
+    /// The leader may have moved too. Whichever member has its old address can tell the two where
+    /// the other is.
     fn ask_the_way(&self, said: &Declaration) {
         let me = self.cluster.who.node;
         if self
@@ -141,8 +145,9 @@ impl Membership {
         }
     }
 
-    /// A peer that does not connect back is dialling another address, perhaps that of a temporary copy of this node.
-    /// Control state arrives over those connections, so nothing else would correct it.
+    /// A peer that does not connect back is dialling another address, perhaps that of a temporary
+    /// copy of this node. Control state arrives over those connections, so nothing else would
+    /// correct it.
     fn tell_who_does_not_call(&self, said: &Declaration) {
         let word = Notice::IAmHere {
             addresses: said.addresses.clone(),
@@ -215,8 +220,8 @@ impl Membership {
 }
 
 impl Declaration {
-    /// Refreshes the addresses and returns whether they changed. If the machine has none at the moment, the old ones
-    /// stay.
+    /// Refreshes the addresses and returns whether they changed. If the machine has none at the
+    /// moment, the old ones stay.
     fn look_again(&mut self, shared: &[IpAddr]) -> bool {
         let now = self.reached.addresses(shared);
         let moved = !now.is_empty() && now != self.addresses;

@@ -1,13 +1,15 @@
-//! Checks that this node still has all that it acked, and refills it if not (ADR 23). One task drives
-//! `proto::cluster::durability` for the life of the process.
+//! Checks that this node still has all that it acked, and refills it if not (ADR 23). One task
+//! drives `proto::cluster::durability` for the life of the process.
 //!
 //! Invariants:
-//! - A node in doubt is not [serving](Cluster::is_serving). It does not ack, answer reads, mint, vote or report journal
-//!   positions.
-//! - The node always answers what it remembers of its peers, so nodes that start together do not wait for each other.
+//! - A node in doubt is not [serving](Cluster::is_serving). It does not ack, answer reads, mint,
+//!   vote or report journal positions.
+//! - The node always answers what it remembers of its peers, so nodes that start together do not
+//!   wait for each other.
 //! - A loss is on disk from before the refill until its end, so a killed node resumes.
-//! - The node durably clears its marks of merged partitions before it reports the loss to the layout. The layout
-//!   records the loss before the first partition is merged. All partitions are durably merged before the node serves.
+//! - The node durably clears its marks of merged partitions before it reports the loss to the
+//!   layout. The layout records the loss before the first partition is merged. All partitions are
+//!   durably merged before the node serves.
 //! - The journal gets a new number before the node reports its position again.
 
 use std::collections::BTreeSet;
@@ -49,16 +51,18 @@ use ringfort_store::partition::open::DiskStore;
 
 /// Timeout for asking a peer what it remembers. The peer answers from memory.
 const DOUBT_ASK: Duration = Duration::from_millis(500);
-/// How long a starting node waits for all peers to answer before a majority is enough. It exceeds the longest redial
-/// wait.
+/// How long a starting node waits for all peers to answer before a majority is enough. It exceeds
+/// the longest redial wait.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Check interval while the node is in doubt or refilling.
 const DURABILITY_TICK: Duration = Duration::from_millis(100);
-/// How often the peers' journal positions are saved, if they changed. That costs one small file and a sync that no
-/// request waits for. A shorter rollback goes unnoticed if every node that saw more rolls back too.
+/// How often the peers' journal positions are saved, if they changed. That costs one small file and
+/// a sync that no request waits for. A shorter rollback goes unnoticed if every node that saw more
+/// rolls back too.
 const MEMORY_EVERY: Duration = Duration::from_secs(1);
 
-/// The durable positions of both journals when this process started, or when the first run with the same doubt did.
+/// The durable positions of both journals when this process started, or when the first run with the
+/// same doubt did.
 #[derive(Debug, Clone, Copy)]
 pub struct Opened {
     pub start: u64,
@@ -108,7 +112,8 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// A node whose data nobody shares is certain at once. It asks about the control journal only if others vote.
+    /// A node whose data nobody shares is certain at once. It asks about the control journal only
+    /// if others vote.
     pub fn open(runtime: &Runtime, opened: Opened, identity: &Identity) -> std::io::Result<Self> {
         let cluster = &runtime.cluster;
         let state = runtime.control.state();
@@ -161,7 +166,8 @@ impl Durability {
         // Read the positions first. What becomes durable afterwards is in a later report.
         let data = self.store.journal().durable_group();
         let control = self.control.group.durable_group();
-        // A journal that has caught up keeps its old id for a moment. Peers would take a report under it for a new loss.
+        // A journal that has caught up keeps its old id for a moment. Peers would take a report
+        // under it for a new loss.
         let (own_data, own_control) = self.cluster.memory.read(|known| {
             (
                 known.loss.is_none().then_some(known.data),
@@ -187,7 +193,8 @@ impl Durability {
         Response::Remembered(self.cluster.memory.read(|known| known.others.of(node)))
     }
 
-    /// Handles a peer that remembers more than this run started with. The peer was unreachable when this node asked.
+    /// Handles a peer that remembers more than this run started with. The peer was unreachable when
+    /// this node asked.
     pub fn hear_loss(&self, from: NodeId, remembered: Remembered) {
         let opened = *self.opened.lock();
         let (data, control) = self
@@ -383,8 +390,8 @@ struct Checker {
     contact_since: Instant,
     lost_said: Option<Instant>,
     floor_asked: Option<Instant>,
-    /// The other voters, as a peer with a newer log named them. The control journal takes no entry during its check,
-    /// so it cannot learn that a recovery has replaced its voters.
+    /// The other voters, as a peer with a newer log named them. The control journal takes no entry
+    /// during its check, so it cannot learn that a recovery has replaced its voters.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_asked: Option<Instant>,
 }
@@ -574,7 +581,8 @@ impl Checker {
         Ok(())
     }
 
-    /// A voter that lost its promises asks the others for their terms, and votes again once it has caught up.
+    /// A voter that lost its promises asks the others for their terms, and votes again once it has
+    /// caught up.
     async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
         if !self
             .durability

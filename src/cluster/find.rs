@@ -1,5 +1,6 @@
-//! Reaches members that have moved, at addresses that the caller supplies. This stores nothing and needs no majority.
-//! Once a majority is connected, each member announces its own address (`cluster::announce`).
+//! Reaches members that have moved, at addresses that the caller supplies. This stores nothing and
+//! needs no majority. Once a majority is connected, each member announces its own address
+//! (`cluster::announce`).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

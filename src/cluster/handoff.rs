@@ -1,5 +1,6 @@
-//! Keeps this node's data in step with the layout. It adopts each layout, pulls new partitions, reports progress, drops
-//! partitions that it no longer owns, and delivers hints. One task does this and spawns the long jobs.
+//! Keeps this node's data in step with the layout. It adopts each layout, pulls new partitions,
+//! reports progress, drops partitions that it no longer owns, and delivers hints. One task does
+//! this and spawns the long jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +46,8 @@ mod removal;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(250);
-/// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a while.
+/// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a
+/// while.
 const FORGET_AGAIN: Duration = Duration::from_secs(5);
 /// Handoff is stalled if no partition arrives for this long beyond ten times the average.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -59,7 +61,8 @@ pub struct Progress {
     pub partitions: usize,
     /// Bytes of objects received since the start.
     pub bytes: u64,
-    /// The time left at the pace so far. `None` until a partition is merged, and while the rest is stalled.
+    /// The time left at the pace so far. `None` until a partition is merged, and while the rest is
+    /// stalled.
     pub eta: Option<Duration>,
 }
 
@@ -101,8 +104,8 @@ impl Pace {
 /// The task's state between ticks.
 struct Mover {
     pulls: BTreeMap<PartitionId, Pulling>,
-    /// Partitions that this node is known to have held. For a new list it pulls only the differences, even if that list
-    /// became current before this node reported.
+    /// Partitions that this node is known to have held. For a new list it pulls only the
+    /// differences, even if that list became current before this node reported.
     had: BTreeSet<PartitionId>,
     /// The view, whether this node refilled, and its synced partitions, when it last found no work.
     nothing_to_pull: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
@@ -112,13 +115,14 @@ struct Mover {
     telling: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     reported: Option<Instant>,
-    /// The layout version and the number of unsynced owners for which all unowned partitions were dropped. A transition can
-    /// end before its last owner is synced, and that owner's report changes no version.
+    /// The layout version and the number of unsynced owners for which all unowned partitions were
+    /// dropped. A transition can end before its last owner is synced, and that owner's report
+    /// changes no version.
     forgotten_at: Option<(u64, usize)>,
     /// On success returns the values that it started with, so that later changes are checked again.
     forgetting: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// The layout version for which the actor was already renewed. In that version this node mints nothing for the keys
-    /// that it drops.
+    /// The layout version for which the actor was already renewed. In that version this node mints
+    /// nothing for the keys that it drops.
     renewed_for: Arc<Mutex<Option<u64>>>,
 }
 
@@ -136,7 +140,8 @@ pub struct Handoff {
     handed_off: AtomicU64,
     pace: Mutex<Pace>,
     pub(crate) cleanup_failures: Failures,
-    /// Merged partitions that are not yet in the marks, each with the version of its owner list and its purged stamp.
+    /// Merged partitions that are not yet in the marks, each with the version of its owner list and
+    /// its purged stamp.
     merged: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
@@ -190,7 +195,8 @@ impl Handoff {
             .filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
 
-    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than `HANDOFF_PAUSE_MAX`.
+    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than
+    /// `HANDOFF_PAUSE_MAX`.
     pub async fn set_pause(
         &self,
         caller: &Caller,
@@ -301,7 +307,8 @@ impl Mover {
         self.tell(handoff, &view);
     }
 
-    /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could be dropped too.
+    /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could
+    /// be dropped too.
     fn refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
             .pruning
@@ -327,7 +334,8 @@ impl Mover {
         }));
     }
 
-    /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no longer needed.
+    /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no
+    /// longer needed.
     fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         self.turns.pause(handoff.pause().is_some());
         let numbers = view.state.numbers();
@@ -370,7 +378,8 @@ impl Mover {
                 continue;
             }
             let Some(sources) = wanted else {
-                // Keep a finished pull whose list another plan replaces. It does not count, but its data is here.
+                // Keep a finished pull whose list another plan replaces. It does not count, but its
+                // data is here.
                 if assignment.next.is_none() || !ended {
                     self.pulls.remove(&partition);
                 }
@@ -532,8 +541,8 @@ async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
         .await
 }
 
-/// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per layout version.
-/// Returns early if the version changes, and a later tick starts over.
+/// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per
+/// layout version. Returns early if the version changes, and a later tick starts over.
 async fn forget(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
@@ -583,8 +592,8 @@ async fn forget(
     Ok(())
 }
 
-/// Whether this node may drop a key, by the current numbers of its bucket. False if the bucket is unknown: the purge of
-/// a removed bucket deletes those keys.
+/// Whether this node may drop a key, by the current numbers of its bucket. False if the bucket is
+/// unknown: the purge of a removed bucket deletes those keys.
 fn may_give_up(view: &View, me: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket(key.bucket());
     bucket.is_some_and(|bucket| {

@@ -1,5 +1,5 @@
-//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether an invite is revoked because the
-//! admin who created it has lost access.
+//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether an invite is
+//! revoked because the admin who created it has lost access.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -146,8 +146,8 @@ impl<'g> Invites<'g> {
         }
     }
 
-    /// Removes the invites whose creator has lost access. That frees their slots. A failure is only logged,
-    /// because [`Invites::check`] refuses them anyway.
+    /// Removes the invites whose creator has lost access. That frees their slots. A failure is only
+    /// logged, because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.group.state();
         let now_ms = WallTime::now().as_millis();

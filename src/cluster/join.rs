@@ -1,5 +1,5 @@
-//! Issues invites, and sends and answers join requests. An admitted node gets its id, its certificate and the cluster's
-//! authority, so it can admit others itself.
+//! Issues invites, and sends and answers join requests. An admitted node gets its id, its
+//! certificate and the cluster's authority, so it can admit others itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,8 +38,8 @@ use ringfort_runtime::join::join_all;
 use ringfort_store::identity::{Identity, IdentityError};
 use ringfort_store::{data_dir, identity};
 
-/// How long a machine retries while the cluster does not answer. An operator may paste the token before the firewall is
-/// open.
+/// How long a machine retries while the cluster does not answer. An operator may paste the token
+/// before the firewall is open.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,8 @@ const KNOCK_REST: Duration = Duration::from_millis(500);
 /// How long a node that has just started may take to announce its address.
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
 const SWITCHING: &str = "the machine has yet to switch to the cluster's new certificate authority";
-/// Holds the nonce until the node has joined. After a lost response, the cluster recognises the retry by it.
+/// Holds the nonce until the node has joined. After a lost response, the cluster recognises the
+/// retry by it.
 pub const NONCE_FILE: &str = "knock";
 
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +140,8 @@ fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     Ok(nonce)
 }
 
-/// Deletes the nonce, so that nobody with a copy of this directory can use it to be admitted as this node.
+/// Deletes the nonce, so that nobody with a copy of this directory can use it to be admitted as
+/// this node.
 pub fn forget_join_request(dir: &Path) {
     if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
         && error.kind() != std::io::ErrorKind::NotFound
@@ -205,7 +207,8 @@ pub fn not_yet() -> Vec<u8> {
     JoinResponse::Later("the node is still starting".to_owned()).encode()
 }
 
-/// Picks as many addresses as a token holds: the first of every node, then the second of every node, and so on.
+/// Picks as many addresses as a token holds: the first of every node, then the second of every
+/// node, and so on.
 fn spread(neighbours: &[Neighbour]) -> Vec<String> {
     let nth = |at: usize| {
         neighbours
@@ -258,8 +261,8 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
             ports.join(", ")
         )
     };
-    // Loopback nodes share one machine and are not installed as services. A new machine gets its program as this one
-    // did: by package or download.
+    // Loopback nodes share one machine and are not installed as services. A new machine gets its
+    // program as this one did: by package or download.
     let install = if is_packaged {
         "ringfort install"
     } else {
@@ -324,8 +327,8 @@ impl Joins {
         }
     }
 
-    /// Creates an invite for one machine, which may replace a node. Refuses if the control group cannot do without that
-    /// node.
+    /// Creates an invite for one machine, which may replace a node. Refuses if the control group
+    /// cannot do without that node.
     pub async fn invite(
         &self,
         caller: &Caller,

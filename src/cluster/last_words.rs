@@ -1,5 +1,6 @@
-//! A process that is about to exit sends the reason to its peers. It exits after a short fixed time, whether or not
-//! they received it. This file also tracks why a peer is down: its last words, its crash report, or neither.
+//! A process that is about to exit sends the reason to its peers. It exits after a short fixed
+//! time, whether or not they received it. This file also tracks why a peer is down: its last words,
+//! its crash report, or neither.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -25,8 +26,8 @@ use ringfort_runtime::control::Control;
 const LAST_WORDS: Duration = Duration::from_millis(150);
 const LAST_WORDS_BYTES_MAX: usize = 512;
 
-/// Last words may arrive this much before the last gossip, because they use different lanes. It is shorter than any
-/// restart, so they are not attributed to the next run.
+/// Last words may arrive this much before the last gossip, because they use different lanes. It is
+/// shorter than any restart, so they are not attributed to the next run.
 const ORDER_SLACK_MS: u64 = 300;
 
 static SPEAKER: OnceLock<Arc<Ends>> = OnceLock::new();
@@ -36,8 +37,8 @@ pub fn speaks(ends: &Arc<Ends>) {
     let _first_counts = SPEAKER.set(ends.clone());
 }
 
-/// Tells all peers why this process exits, and returns within `LAST_WORDS`. It sends from its own thread, which can
-/// hang on a lock without blocking the exit.
+/// Tells all peers why this process exits, and returns within `LAST_WORDS`. It sends from its own
+/// thread, which can hang on a lock without blocking the exit.
 pub fn last_words(reason: &str) {
     let Some(ends) = SPEAKER.get() else { return };
     let reason = cut(reason.to_owned(), LAST_WORDS_BYTES_MAX);
@@ -68,7 +69,8 @@ struct End {
     until: SteadyTime,
     /// When this node learned of the exit, on the same clock.
     heard_at: SteadyTime,
-    /// The time of the exit from a crash report, by that machine's wall clock. `None` for last words.
+    /// The time of the exit from a crash report, by that machine's wall clock. `None` for last
+    /// words.
     reported_ms: Option<u64>,
     text: String,
     /// The node serves its rescue console after the exit.
@@ -108,8 +110,9 @@ impl Ends {
         );
     }
 
-    /// Records a crash report, and returns a phrase to follow the node's name. If the report only guesses the cause and
-    /// the node sent last words, returns those. `None` if an earlier report covered this exit.
+    /// Records a crash report, and returns a phrase to follow the node's name. If the report only
+    /// guesses the cause and the node sent last words, returns those. `None` if an earlier report
+    /// covered this exit.
     pub fn note_end(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.short().cause();
         let Report {
@@ -140,8 +143,9 @@ impl Ends {
         }
     }
 
-    /// The known exit of the run, if its report only guesses the cause. Clocks differ between machines, so this
-    /// compares ages instead of times. A report that was delayed for long can fail to match a short run.
+    /// The known exit of the run, if its report only guesses the cause. Clocks differ between
+    /// machines, so this compares ages instead of times. A report that was delayed for long can
+    /// fail to match a short run.
     fn end_known(&self, report: &Report) -> Option<End> {
         let since_ms = report.since_ms?;
         let began_ago_ms = report.id.made_ms().saturating_sub(since_ms);
@@ -167,7 +171,8 @@ impl Ends {
     }
 
     fn end_of(&self, node: NodeId, seen: &PeerState) -> Option<End> {
-        // `Leaving` counts too: a node that announced a restart and then failed does not come back by itself.
+        // `Leaving` counts too: a node that announced a restart and then failed does not come back
+        // by itself.
         let said_ms = seen
             .said_ms
             .filter(|_| matches!(seen.status, Status::Down | Status::Leaving))?;
@@ -205,8 +210,8 @@ impl Ends {
         );
     }
 
-    /// The peers that keep this node's black box, in order of preference: owners first, among them those in other
-    /// zones, then by id.
+    /// The peers that keep this node's black box, in order of preference: owners first, among them
+    /// those in other zones, then by id.
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
         let me = self.cluster.who.node;

@@ -1,5 +1,5 @@
-//! The cluster drivers run membership, joining, ring changes, handoff, repair and the durability check.
-//! `proto::cluster` makes their decisions.
+//! The cluster drivers run membership, joining, ring changes, handoff, repair and the durability
+//! check. `proto::cluster` makes their decisions.
 
 pub mod announce;
 mod cleanup;

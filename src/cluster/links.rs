@@ -1,5 +1,5 @@
-//! Tracks which live members this node can reach, and why it cannot reach the rest. A link may pass only small
-//! messages, or a member may be reachable only from other nodes.
+//! Tracks which live members this node can reach, and why it cannot reach the rest. A link may pass
+//! only small messages, or a member may be reachable only from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,7 +14,8 @@ use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::Link;
 
-/// Reconnects closer together than this count as one break, because each lane reconnects separately.
+/// Reconnects closer together than this count as one break, because each lane reconnects
+/// separately.
 const BREAKS_APART: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.
@@ -134,8 +135,8 @@ impl Reach {
         let mut broken = self.broken();
         let before = broken.get(&view.node).is_some_and(|before| before.was_mute);
         let was_mute = all_say(&[Kind::Mute]) || before && all_say(&[Kind::Mute, Kind::NoAnswer]);
-        // These dials fill the accept queue of a frozen process. Its kernel then drops further ones, as if the machine
-        // were off.
+        // These dials fill the accept queue of a frozen process. Its kernel then drops further
+        // ones, as if the machine were off.
         if let Some(why) = why
             .as_mut()
             .filter(|why| was_mute && why.kind == Kind::NoAnswer)
@@ -163,7 +164,8 @@ impl Reach {
             .clone()
     }
 
-    /// Why a node is unreachable, as a sentence with a leading space. Empty if the cause is unknown.
+    /// Why a node is unreachable, as a sentence with a leading space. Empty if the cause is
+    /// unknown.
     pub fn why(&self, node: NodeId) -> String {
         let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else {
             return String::new();

@@ -1,5 +1,5 @@
-//! Shows the owners of a key and the state of each copy. It asks all owners at once, and names those that do not answer
-//! in time, with the reason. It shows no values and repairs nothing.
+//! Shows the owners of a key and the state of each copy. It asks all owners at once, and names
+//! those that do not answer in time, with the reason. It shows no values and repairs nothing.
 
 use std::time::Duration;
 
@@ -18,18 +18,21 @@ use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The time for all owners to answer. An operator waits at a terminal and should have the result within two seconds.
+/// The time for all owners to answer. An operator waits at a terminal and should have the result
+/// within two seconds.
 const WHERE_BUDGET: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Whereabouts")]
 pub struct KeyLocation {
-    /// The first 64 bits of the SHA-256 of the bucket's number and the key. The first eight bits are the partition.
+    /// The first 64 bits of the SHA-256 of the bucket's number and the key. The first eight bits
+    /// are the partition.
     pub hash: String,
     pub partition: PartitionId,
     /// The layout version in which this partition's rules last changed.
     pub epoch: u64,
-    /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved to them.
+    /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved
+    /// to them.
     #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
     pub phase: String,
     /// In order of preference, current owners before future ones.
@@ -48,7 +51,8 @@ pub struct OwnerView {
     pub holds: Option<Held>,
     /// Why `holds` is null.
     pub why: Option<String>,
-    /// Whether this node may have an undelivered hint of this key for that owner. Hints on disk are not searched.
+    /// Whether this node may have an undelivered hint of this key for that owner. Hints on disk are
+    /// not searched.
     pub hint_pending: bool,
 }
 
@@ -56,8 +60,8 @@ pub struct OwnerView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HeldCopy")]
 pub struct Held {
-    /// A digest of the causal context and the values' writes; null if there is no copy. Equal digests mean equal
-    /// copies.
+    /// A digest of the causal context and the values' writes; null if there is no copy. Equal
+    /// digests mean equal copies.
     pub context: Option<String>,
     /// Bytes of the values.
     pub size: u64,

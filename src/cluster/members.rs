@@ -1,5 +1,6 @@
-//! Drives the failure detector `proto::cluster::member` and builds the member list for display. It also keeps the lanes
-//! in step with the admitted nodes, and has the control group choose its voters.
+//! Drives the failure detector `proto::cluster::member` and builds the member list for display. It
+//! also keeps the lanes in step with the admitted nodes, and has the control group choose its
+//! voters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -64,7 +65,8 @@ pub struct MemberView {
     #[schemars(transform = schema::one_of(&["good", "broken", "unknown"]))]
     pub link: String,
     pub release: String,
-    /// When this node noticed that state, so never before this node's own start. Gossip carries no uptime.
+    /// When this node noticed that state, so never before this node's own start. Gossip carries no
+    /// uptime.
     #[schemars(transform = schema::time)]
     pub since: String,
     pub reason: String,
@@ -296,7 +298,8 @@ impl Membership {
         }
     }
 
-    /// The reason to show for a second node that owns nothing yet: two owners would survive no more failures than one.
+    /// The reason to show for a second node that owns nothing yet: two owners would survive no more
+    /// failures than one.
     fn waits_beside(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.only_owner_beside(node)?;
@@ -320,7 +323,8 @@ impl Membership {
         time::millis(self.cluster.started.elapsed())
     }
 
-    /// For what percent of the last seconds this node's timers ran late, and the longest delay in milliseconds.
+    /// For what percent of the last seconds this node's timers ran late, and the longest delay in
+    /// milliseconds.
     pub fn lateness(&self) -> (u64, u64) {
         self.lateness.lock().late()
     }
@@ -363,8 +367,8 @@ fn status_in_words(status: Status) -> &'static str {
     }
 }
 
-/// Translates an API `state` for display. In the API `leaving` means that the machine announced its stop, but people
-/// read it as leaving the cluster.
+/// Translates an API `state` for display. In the API `leaving` means that the machine announced its
+/// stop, but people read it as leaving the cluster.
 pub fn state_for_people(state: &str) -> &str {
     match state {
         "leaving" | "gone" => "stopped",
@@ -489,7 +493,8 @@ impl Gossiper {
         self.look_at_links();
     }
 
-    /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings newer state.
+    /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings
+    /// newer state.
     fn let_go(&mut self) {
         let state = self.membership.control.view().state.clone();
         for gone in self
@@ -546,15 +551,16 @@ impl Gossiper {
                     .level()
                     .max(Level::of(view.state.agreed_release())),
             ),
-            // Recompute this digest, because it changes faster than the rest and peers compare it with their own.
+            // Recompute this digest, because it changes faster than the rest and peers compare it
+            // with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),
                 ..digests
             }),
         };
         if news != self.news {
-            // Send a fresh time: peers extrapolate the clock from the message's arrival, and the figures may be seconds
-            // old.
+            // Send a fresh time: peers extrapolate the clock from the message's arrival, and the
+            // figures may be seconds old.
             self.detector.tell(
                 News {
                     wall_ms: WallTime::now().as_millis(),

@@ -7,7 +7,8 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Dials a member at these addresses as well as at those in the control state. This admits no new node.
+    /// Dials a member at these addresses as well as at those in the control state. This admits no
+    /// new node.
     pub fn look_for(&self, node: NodeId, said: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node).filter(|_| node != self.cluster.who.node) else {
@@ -28,8 +29,8 @@ impl Membership {
         }
     }
 
-    /// Handles a node that cannot reach the leader: dials it at its reported addresses, and sends it those of the
-    /// others.
+    /// Handles a node that cannot reach the leader: dials it at its reported addresses, and sends
+    /// it those of the others.
     pub fn hear_where(&self, from: NodeId, addresses: Vec<String>) {
         self.look_for(from, addresses);
         let state = self.control.state();
@@ -37,7 +38,8 @@ impl Membership {
             .members
             .iter()
             .filter(|(node, _)| state.member(**node).is_some());
-        // A connected address goes first, because the control state may date from before all nodes moved.
+        // A connected address goes first, because the control state may date from before all nodes
+        // moved.
         let reached = |node| self.cluster.wire().and_then(|wire| wire.reaches_at(node));
         let places = |(node, member): (&NodeId, &Member)| {
             (

@@ -1,4 +1,5 @@
-//! Lets the control group and the subsystems send over the connections to other nodes. It also tracks duplicate nodes.
+//! Lets the control group and the subsystems send over the connections to other nodes. It also
+//! tracks duplicate nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,7 +19,8 @@ use ringfort_proto::message::Vouched;
 use ringfort_runtime::cluster::view::{NotAnswered, Waiting, Wire};
 use ringfort_runtime::cluster::{Cluster, view};
 
-/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more often.
+/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more
+/// often.
 const TWIN_ALARM: Duration = Duration::from_secs(120);
 pub type GossipMessage = (NodeId, Vec<u8>);
 
@@ -50,7 +52,8 @@ impl Membership {
 pub struct Lanes {
     /// `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Learns from each answer of the control group how far the sender's journals are durable. Set once the node is open.
+    /// Learns from each answer of the control group how far the sender's journals are durable. Set
+    /// once the node is open.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 

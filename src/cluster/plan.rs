@@ -1,6 +1,6 @@
-//! Carries out operators' orders to stage and commit a plan, and to let nodes leave, remove them or replace them. The
-//! control state decides the consequences (ADR 20). This file checks what only a node can see: whether enough live
-//! voters would remain.
+//! Carries out operators' orders to stage and commit a plan, and to let nodes leave, remove them or
+//! replace them. The control state decides the consequences (ADR 20). This file checks what only a
+//! node can see: whether enough live voters would remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,8 @@ use ringfort_proto::control::{Command, Refused, State};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::{NodeError, Retirement};
 
-/// How long a node must be down before it can be replaced without confirmation. A restart takes less.
+/// How long a node must be down before it can be replaced without confirmation. A restart takes
+/// less.
 const REPLACED_AFTER: Duration = Duration::from_secs(600);
 
 /// Attempts at a departure that races with another. Few are needed, because operators are few.
@@ -200,7 +201,8 @@ impl Ring {
         })
     }
 
-    /// The average bytes of one replica of one partition. `None` if an owner has not reported its size.
+    /// The average bytes of one replica of one partition. `None` if an owner has not reported its
+    /// size.
     fn partition_bytes(&self, state: &State) -> Option<u64> {
         let mut bytes = 0_u64;
         let mut replicas = 0_u64;
@@ -234,7 +236,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Commits the staged plan and returns the layout's version. Fails if `version` is not the staged one.
+    /// Commits the staged plan and returns the layout's version. Fails if `version` is not the
+    /// staged one.
     pub async fn commit_plan(
         &self,
         caller: &Caller,
@@ -253,14 +256,15 @@ impl Ring {
         Ok(self.control.state().layout.version)
     }
 
-    /// Has a running node hand off its partitions and leave. Refuses if too few live voters would remain.
+    /// Has a running node hand off its partitions and leave. Refuses if too few live voters would
+    /// remain.
     pub async fn leave(&self, caller: &Caller, which: &str) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
         self.depart(caller, node, Part::Leave { node }).await
     }
 
-    /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would remain, or if acked
-    /// writes would be lost.
+    /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would
+    /// remain, or if acked writes would be lost.
     pub async fn remove(
         &self,
         caller: &Caller,
@@ -302,8 +306,8 @@ impl Ring {
     async fn check_gone(&self, node: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(node) {
             None => Ok(()),
-            // It would not learn of its removal and would keep serving its partitions. A running node should leave
-            // instead.
+            // It would not learn of its removal and would keep serving its partitions. A running
+            // node should leave instead.
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
@@ -324,15 +328,17 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the newest line in its black boxes is old. This works even if this node has only just started.
+    /// Whether the newest line in its black boxes is old. This works even if this node has only
+    /// just started.
     async fn is_long_silent(&self, node: NodeId) -> bool {
         let newest = (self.last_logged)(node).await;
         // RFC 3339 strings of the same zone and length sort by time.
         newest.is_some_and(|newest| newest < (WallTime::now() - GONE_AFTER).rfc3339())
     }
 
-    /// Refuses a node that is restarting or was up recently, because it would return only to be emptied. A node that is
-    /// up or has been down for long may be replaced: others get all its data before it goes.
+    /// Refuses a node that is restarting or was up recently, because it would return only to be
+    /// emptied. A node that is up or has been down for long may be replaced: others get all its
+    /// data before it goes.
     pub(crate) fn check_replaceable(
         &self,
         old: NodeId,
@@ -348,8 +354,8 @@ impl Ring {
         }
     }
 
-    /// Replaces a node with one that owns nothing yet. Refuses if too few live voters would remain, or if the old node
-    /// may return and `gone_for_good` is not set.
+    /// Replaces a node with one that owns nothing yet. Refuses if too few live voters would remain,
+    /// or if the old node may return and `gone_for_good` is not set.
     pub async fn replace(
         &self,
         caller: &Caller,
@@ -362,8 +368,8 @@ impl Ring {
         self.depart(caller, old, Part::Replace { old, new }).await
     }
 
-    /// Checks the voters in this node's view, and again if another departure was ordered meanwhile. Two departures may
-    /// each leave enough voters, but too few together.
+    /// Checks the voters in this node's view, and again if another departure was ordered meanwhile.
+    /// Two departures may each leave enough voters, but too few together.
     async fn depart(
         &self,
         caller: &Caller,
@@ -398,7 +404,8 @@ impl Ring {
         Err(NodeError::Control(Refused::Outrun))
     }
 
-    /// Starts or ends sending a node's devices to other nodes. The node keeps its partitions and all other duties.
+    /// Starts or ends sending a node's devices to other nodes. The node keeps its partitions and
+    /// all other duties.
     pub async fn divert(
         &self,
         caller: &Caller,
@@ -431,8 +438,8 @@ impl Ring {
         Ok(change)
     }
 
-    /// Checks that the other voters can continue at once without `node`. A removed node counts as down even while it is
-    /// still a voter, because no node talks to it.
+    /// Checks that the other voters can continue at once without `node`. A removed node counts as
+    /// down even while it is still a voter, because no node talks to it.
     pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
         let live = self
@@ -487,8 +494,8 @@ fn removed(state: &State) -> Vec<NodeId> {
     listed.into_iter().filter(gone).collect()
 }
 
-/// The number of partitions that a lost owner cannot refill without this node. The control state cannot check that
-/// itself, because all releases must apply a removal alike.
+/// The number of partitions that a lost owner cannot refill without this node. The control state
+/// cannot check that itself, because all releases must apply a removal alike.
 fn refills_that_need(state: &State, node: NodeId) -> usize {
     let numbers = state.numbers();
     let stays = |owner| owner != node && state.member(owner).is_some();

@@ -30,7 +30,8 @@ pub struct DeviceNode {
 }
 
 impl Membership {
-    /// The serving nodes, in the order in which this device should try them. `zone` defaults to this node's.
+    /// The serving nodes, in the order in which this device should try them. `zone` defaults to
+    /// this node's.
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
@@ -100,8 +101,8 @@ fn there(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
         .map(|(node, member)| (*node, member))
 }
 
-/// Whether this node's devices can reach another node at `url`. A loopback URL works only if both nodes are on one
-/// machine, which a common peer host indicates.
+/// Whether this node's devices can reach another node at `url`. A loopback URL works only if both
+/// nodes are on one machine, which a common peer host indicates.
 fn is_reached(url: &str, addresses: &[String], mine: &[String]) -> bool {
     !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(mine))
 }

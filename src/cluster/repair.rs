@@ -1,9 +1,10 @@
-//! Runs anti-entropy on this node. `scrub` checks the disk, `compare` repairs differences with other owners, and
-//! `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes` report progress for this node and for
-//! all. The cores `exchange`, `merkle` and `purge` in `proto::cluster` make the decisions.
+//! Runs anti-entropy on this node. `scrub` checks the disk, `compare` repairs differences with
+//! other owners, and `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes`
+//! report progress for this node and for all. The cores `exchange`, `merkle` and `purge` in
+//! `proto::cluster` make the decisions.
 //!
-//! The store keeps the Merkle trees, so equal copies cost no read. Hints, handoff and read repair act sooner, and
-//! anti-entropy finds what they miss.
+//! The store keeps the Merkle trees, so equal copies cost no read. Hints, handoff and read repair
+//! act sooner, and anti-entropy finds what they miss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub mod scrub;
 mod tombstones;
 pub mod view;
 
-/// A difference that outlasts its repair may lie in a summary, so after this time the scrub checks the partition.
+/// A difference that outlasts its repair may lie in a summary, so after this time the scrub checks
+/// the partition.
 const SCRUB_AFTER_MS: u64 = 2 * 60_000;
 
 /// Finds the tombstones of a partition that a second site has yet to get. Blocks.
@@ -75,7 +77,8 @@ fn count(counter: &AtomicU64, more: usize) {
     counter.fetch_add(more as u64, Ordering::Relaxed);
 }
 
-/// Compares this node's partitions with their other owners, repairs differences and purges tombstones.
+/// Compares this node's partitions with their other owners, repairs differences and purges
+/// tombstones.
 pub struct Repair {
     budget: Arc<Budget>,
     clock: Arc<WallClock>,
@@ -118,7 +121,8 @@ impl Repair {
         }
     }
 
-    /// Tests whether `other` also owns a bucket in this partition. `None` if this node may not be a source of the partition.
+    /// Tests whether `other` also owns a bucket in this partition. `None` if this node may not be a
+    /// source of the partition.
     fn shares(
         &self,
         view: &View,
@@ -149,8 +153,9 @@ impl Repair {
         })
     }
 
-    /// Waits until the summaries include all durable writes, so that two owners differ only by writes in flight. `None` if
-    /// the index is behind. A longer wait would make this node look silent to a peer.
+    /// Waits until the summaries include all durable writes, so that two owners differ only by
+    /// writes in flight. `None` if the index is behind. A longer wait would make this node look
+    /// silent to a peer.
     async fn catch_up(&self) -> Option<()> {
         let durable = self.store.journal().durable();
         if self.store.progress().applied() >= durable {

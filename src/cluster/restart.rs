@@ -1,5 +1,5 @@
-//! Restarts one machine on request, if the others can serve without it. The launcher starts the next worker process,
-//! and the listening sockets stay open meanwhile, as in an update.
+//! Restarts one machine on request, if the others can serve without it. The launcher starts the
+//! next worker process, and the listening sockets stay open meanwhile, as in an update.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
 use ringfort_runtime::{Runtime, worker};
 
-/// The minimum time between restarts of different machines, long enough for the peers to notice that one is stopping.
+/// The minimum time between restarts of different machines, long enough for the peers to notice
+/// that one is stopping.
 pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
 /// The timeout of a restart request. The target validates its configuration before it responds.
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,8 +53,8 @@ impl Restarts {
         }
     }
 
-    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would fail requests or disturb an
-    /// update, or if the machine would not start again.
+    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would fail
+    /// requests or disturb an update, or if the machine would not start again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
@@ -90,7 +91,8 @@ impl Restarts {
             .record_audit(caller, record.clone(), audit_text)
             .await?;
 
-        // The audit log has the same order on all machines, so the later of two concurrent restarts is refused.
+        // The audit log has the same order on all machines, so the later of two concurrent restarts
+        // is refused.
         let state = self.control.state();
         let own_seq = state
             .audit
@@ -101,8 +103,8 @@ impl Restarts {
         check_no_recent_restart(&state, node, own_seq)
     }
 
-    /// Restarts this machine on its own initiative. The caller must have checked that a restart is safe. `prepare` runs
-    /// when nothing else can refuse the restart.
+    /// Restarts this machine on its own initiative. The caller must have checked that a restart is
+    /// safe. `prepare` runs when nothing else can refuse the restart.
     pub(crate) async fn restart_self(
         &self,
         purpose: &str,
@@ -134,8 +136,8 @@ impl Restarts {
         self.switch.send_replace(true);
     }
 
-    /// Restarts this machine with a start number above that of an earlier run. The peers ignore a run with a lower one,
-    /// so they do not count on this one.
+    /// Restarts this machine with a start number above that of an earlier run. The peers ignore a
+    /// run with a lower one, so they do not count on this one.
     pub fn exceed_start(self: &Arc<Self>, earlier: u64) {
         if self.cluster.marks.read(|marks| marks.starts) >= earlier {
             return;
@@ -158,8 +160,8 @@ impl Restarts {
         });
     }
 
-    /// Whether the cluster can serve without this node. Unlike [`Self::check_restart`], it makes no exception for a
-    /// cluster that has no spare replica.
+    /// Whether the cluster can serve without this node. Unlike [`Self::check_restart`], it makes no
+    /// exception for a cluster that has no spare replica.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut others = self.cluster.serving();
@@ -219,12 +221,14 @@ impl Restarts {
                 "requests would fail without {name}; wait until all data is copied"
             )));
         }
-        // All peers are up and synced, so this cluster simply has no spare replica. Waiting would not help.
+        // All peers are up and synced, so this cluster simply has no spare replica. Waiting would
+        // not help.
         Ok(())
     }
 
-    /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows the commit would send
-    /// requests that a lagging peer cannot serve before the next election, and they would time out.
+    /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows
+    /// the commit would send requests that a lagging peer cannot serve before the next election,
+    /// and they would time out.
     pub async fn wait_for_peers_to_catch_up(&self) {
         let me = self.cluster.who.node;
         let is_leader = self.control.group.leader() == Some(me);
@@ -234,7 +238,8 @@ impl Restarts {
             .into_iter()
             .filter(|node| is_leader && *node != me);
 
-        // An empty request is enough, because a node responds to a data request only once it has the sender's view.
+        // An empty request is enough, because a node responds to a data request only once it has
+        // the sender's view.
         join_all(others.map(|node| {
             self.cluster.request(
                 node,
@@ -266,8 +271,8 @@ impl Restarts {
     }
 }
 
-/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`]. Only entries with a
-/// sequence number below `before_seq` count.
+/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`].
+/// Only entries with a sequence number below `before_seq` count.
 fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
     let mut entries = state
         .audit

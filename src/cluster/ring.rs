@@ -1,5 +1,5 @@
-//! Builds the ring for display: the owners of each partition, the progress of transitions, and this node's pending
-//! transfers. [`crate::plan`] handles plans and orders.
+//! Builds the ring for display: the owners of each partition, the progress of transitions, and this
+//! node's pending transfers. [`crate::plan`] handles plans and orders.
 
 use std::sync::Arc;
 
@@ -23,8 +23,8 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
-/// A node counts as an owner if it is among this many at the front of a list. It is the default `n` of buckets, as in a
-/// plan's preview.
+/// A node counts as an owner if it is among this many at the front of a list. It is the default `n`
+/// of buckets, as in a plan's preview.
 const COUNTED: usize = 3;
 
 /// Finds the time of the newest log line that other nodes keep of a node, in RFC 3339.
@@ -45,7 +45,8 @@ pub struct RingView {
     /// All 256.
     pub partitions: Vec<PartitionView>,
     pub handoff: HandoffView,
-    /// Partition health for buckets that promise to read what was acked; null if there is no such bucket.
+    /// Partition health for buckets that promise to read what was acked; null if there is no such
+    /// bucket.
     pub strict: Option<HealthCounts>,
     /// The same for weak buckets.
     pub weak: Option<HealthCounts>,
@@ -133,7 +134,8 @@ pub struct PartitionView {
     /// `settled`, `both`, `read_next`.
     #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
     pub phase: String,
-    /// `whole`, `below` or `lost`, for buckets that promise to read what was acked; null if there is no such bucket.
+    /// `whole`, `below` or `lost`, for buckets that promise to read what was acked; null if there
+    /// is no such bucket.
     #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
     pub strict: Option<String>,
     /// The same for weak buckets.
@@ -149,7 +151,8 @@ pub struct ListView {
     pub owners: Vec<NodeId>,
     /// The owners that count in reads.
     pub synced: Vec<NodeId>,
-    /// Whether lost owners were struck from the list. Every request then needs all remaining owners.
+    /// Whether lost owners were struck from the list. Every request then needs all remaining
+    /// owners.
     pub struck: bool,
 }
 
@@ -312,7 +315,8 @@ impl Ring {
         }
     }
 
-    /// What each node still has to merge. The layout gives the amount, and the node reports the rate.
+    /// What each node still has to merge. The layout gives the amount, and the node reports the
+    /// rate.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let numbers = view.state.user_numbers();
         let live = self.cluster.live();

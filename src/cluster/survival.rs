@@ -88,7 +88,8 @@ impl Ring {
         }
     }
 
-    /// Whether a member lacks some of its copies. Each of the first two alarms alone can outlast the repair.
+    /// Whether a member lacks some of its copies. Each of the first two alarms alone can outlast
+    /// the repair.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has = |code| self.cluster.has_alarm(node, code);
         state.layout.has_others(node)

@@ -1,4 +1,5 @@
-//! Keys of either kind that `age-keygen` makes, for bundles and backups. The format is age-encryption.org/v1.
+//! Keys of either kind that `age-keygen` makes, for bundles and backups. The format is
+//! age-encryption.org/v1.
 
 #![expect(
     deprecated,
@@ -79,7 +80,8 @@ pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>
         })
 }
 
-/// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt to both at once.
+/// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt
+/// to both at once.
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     let text = ascii_text(key_file);
     let post_quantum =
@@ -101,7 +103,8 @@ pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     }
 }
 
-/// PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else can go.
+/// PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else
+/// can go.
 fn ascii_text(key_file: &[u8]) -> String {
     key_file
         .iter()

@@ -1,4 +1,5 @@
-//! What a value of the configuration may be: a check for each kind, and a sentence for what is wrong.
+//! What a value of the configuration may be: a check for each kind, and a sentence for what is
+//! wrong.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -163,7 +164,8 @@ pub(super) fn check_connections(value: &str) -> Result<(), String> {
         .ok_or_else(|| format!("`{value}` is not a number from 1 to {CONNECTIONS_MAX}"))
 }
 
-/// A level, or targets with levels: `warn,ringfort::http=debug`. A word alone that is no level would mute all others.
+/// A level, or targets with levels: `warn,ringfort::http=debug`. A word alone that is no level
+/// would mute all others.
 pub(super) fn check_log(value: &str) -> Result<(), String> {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     match words(value).find(|word| !word.contains('=') && !is_level(word)) {
@@ -176,7 +178,8 @@ pub(super) fn check_log(value: &str) -> Result<(), String> {
     }
 }
 
-/// In a file a port is a number for others to know; a program that starts a node may let the system choose one.
+/// In a file a port is a number for others to know; a program that starts a node may let the system
+/// choose one.
 pub(super) fn check_ports(value: &str) -> Result<(), String> {
     match words(value).find(|url| Listen::parse(url).is_ok_and(|listen| listen.address.port() == 0))
     {

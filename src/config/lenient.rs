@@ -1,4 +1,5 @@
-//! Finds the data directory in an invalid configuration, so that the node can tell its peers why it does not start.
+//! Finds the data directory in an invalid configuration, so that the node can tell its peers why it
+//! does not start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,8 @@ use toml_edit::Document;
 
 use crate::{INSTALLED_DATA, file_of, text_of, text_of_file};
 
-/// The data directory by the first of these that says it: flags, environment, a line of the file; else where it is installed.
+/// The data directory by the first of these that says it: flags, environment, a line of the file;
+/// else where it is installed.
 pub fn data(
     file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,

@@ -1,6 +1,6 @@
-//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` and flags. Each source overrides the
-//! ones before it, and each value records its source. An unknown key is an error that names its line and the nearest
-//! known key.
+//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` and flags. Each
+//! source overrides the ones before it, and each value records its source. An unknown key is an
+//! error that names its line and the nearest known key.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -161,7 +161,8 @@ impl Config {
         Ok(config)
     }
 
-    /// The unit has `PrivateTmp`. The service is known by its data directory, so that `config check` says the same.
+    /// The unit has `PrivateTmp`. The service is known by its data directory, so that
+    /// `config check` says the same.
     fn check_backup_dir(&self) -> Result<(), ConfigError> {
         let is_private = ["/tmp", "/var/tmp"]
             .iter()
@@ -353,7 +354,8 @@ impl Config {
         if !given.is_empty() {
             return given.to_owned();
         }
-        // Not the file in /etc: an image that is started on many machines has one for all of them, or none.
+        // Not the file in /etc: an image that is started on many machines has one for all of them,
+        // or none.
         let host = rustix::system::uname()
             .nodename()
             .to_string_lossy()
@@ -496,7 +498,8 @@ impl Config {
         )
     }
 
-    /// Whether backups go into the data directory, because nobody has chosen a place or turned them off.
+    /// Whether backups go into the data directory, because nobody has chosen a place or turned them
+    /// off.
     pub fn has_default_backups(&self) -> bool {
         self.given("backup_dir").is_none()
             && self.value("backup_s3_url").is_empty()
@@ -534,7 +537,8 @@ impl Config {
         self.value("support_key").trim().parse().ok()
     }
 
-    /// The proxy to the vendor, and the authorities that its servers are checked by, where they are named.
+    /// The proxy to the vendor, and the authorities that its servers are checked by, where they are
+    /// named.
     pub fn way_out(&self) -> (Option<String>, Option<String>) {
         (self.named("update_proxy"), self.named("update_ca"))
     }

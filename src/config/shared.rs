@@ -1,4 +1,5 @@
-//! The keys that can be set once for the whole cluster, and how they combine with a machine's own configuration.
+//! The keys that can be set once for the whole cluster, and how they combine with a machine's own
+//! configuration.
 
 use std::path::Path;
 
@@ -11,10 +12,12 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settings};
 
-/// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
+/// The value of `backup_dir` that means a directory of this name inside each machine's data
+/// directory.
 pub const BACKUPS_INSIDE: &str = "backups";
-/// The value of `backup_dir` that turns the machines' backups off. It needs no format level: release 0.5.0 ignores a
-/// relative path in the cluster's settings, and then makes no backups either.
+/// The value of `backup_dir` that turns the machines' backups off. It needs no format level:
+/// release 0.5.0 ignores a relative path in the cluster's settings, and then makes no backups
+/// either.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUPS: &str = "default-backups";
@@ -309,7 +312,8 @@ impl Config {
             .map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
     }
 
-    /// The cluster's settings where this machine sets nothing itself. Values that this release rejects are left out.
+    /// The cluster's settings where this machine sets nothing itself. Values that this release
+    /// rejects are left out.
     pub fn with_cluster(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
@@ -340,7 +344,8 @@ impl Config {
     }
 }
 
-/// Whether the login of a proxy URL has a character that ends it early, both for parsing and for redaction.
+/// Whether the login of a proxy URL has a character that ends it early, both for parsing and for
+/// redaction.
 fn has_unescaped_login(url: &str) -> bool {
     let login = url
         .split_once("://")

@@ -39,7 +39,8 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     Some(list?.join(","))
 }
 
-/// A configuration is the operator's own, so it may be linked; for the rest it is a file as any other.
+/// A configuration is the operator's own, so it may be linked; for the rest it is a file as any
+/// other.
 pub(super) fn text_of_file(path: &Path) -> Result<String, ConfigError> {
     let refused = |error: &dyn fmt::Display| ConfigError {
         place: path.display().to_string(),

@@ -1,5 +1,5 @@
-//! `/activity`: what happened, in one place with one search: changes, lines of the log, crash reports. Each has a page of its
-//! own with more filters.
+//! `/activity`: what happened, in one place with one search: changes, lines of the log, crash
+//! reports. Each has a page of its own with more filters.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,5 +1,6 @@
-//! Rewrites a message for a reader who has only a browser: a flag becomes the field of the form, and a command gets the
-//! page that does the same. The command stays beside it, because it names the action on that page.
+//! Rewrites a message for a reader who has only a browser: a flag becomes the field of the form,
+//! and a command gets the page that does the same. The command stays beside it, because it names
+//! the action on that page.
 
 use crate::form::{self, stale};
 use crate::show;

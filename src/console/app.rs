@@ -1,4 +1,5 @@
-//! `/application`: the app's versions and health, and deployments. `/app/` belongs to the app itself.
+//! `/application`: the app's versions and health, and deployments. `/app/` belongs to the app
+//! itself.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! `/static`: what the browser gets beside pages, compiled into the binary. An address carries a part of its file's
-//! checksum, so that browsers may keep it for ever and a new release is seen at once.
+//! `/static`: what the browser gets beside pages, compiled into the binary. An address carries a
+//! part of its file's checksum, so that browsers may keep it for ever and a new release is seen at
+//! once.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -60,7 +61,8 @@ fn answer(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         "\"{version}{}\"",
         if packed.is_some() { "-gzip" } else { "" }
     );
-    // A page of another release may ask for a file that has changed since: it gets ours, and must not keep it.
+    // A page of another release may ask for a file that has changed since: it gets ours, and must
+    // not keep it.
     let caching = if asked == version {
         "public, max-age=31536000, immutable"
     } else {
@@ -105,8 +107,8 @@ fn takes_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// What browsers get, large ones packed beside it (`.gz`, made with `gzip -9n`); other files of the folder are for the
-/// people who build.
+/// What browsers get, large ones packed beside it (`.gz`, made with `gzip -9n`); other files of the
+/// folder are for the people who build.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

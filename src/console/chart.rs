@@ -1,5 +1,6 @@
-//! Line charts as SVG, drawn on the server: paths in a box of fixed units that the page stretches, so that words around
-//! it stay readable at every width. Each chart has a title, a description and its figures as a table.
+//! Line charts as SVG, drawn on the server: paths in a box of fixed units that the page stretches,
+//! so that words around it stay readable at every width. Each chart has a title, a description and
+//! its figures as a table.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,5 @@
-//! `/support/check-ins`: the last check-in with the vendor, its offers, and the summary that the site sends.
+//! `/support/check-ins`: the last check-in with the vendor, its offers, and the summary that the
+//! site sends.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,5 +1,5 @@
-//! `/crashes`: what failed in the cluster, grouped by cause, and each report. Every filter is in the address; a new report
-//! appears by itself.
+//! `/crashes`: what failed in the cluster, grouped by cause, and each report. Every filter is in
+//! the address; a new report appears by itself.
 
 use askama::Template;
 use axum::extract::State;
@@ -139,7 +139,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 impl One {
-    /// The machine's log around the crash. Unlike the report's own lines, it has those of the supervisor.
+    /// The machine's log around the crash. Unlike the report's own lines, it has those of the
+    /// supervisor.
     fn logs_url(&self) -> String {
         const MARGIN_MS: u64 = 60_000;
 

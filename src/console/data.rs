@@ -1,5 +1,6 @@
-//! Data: buckets, keys, values. What its pages share: the addresses of pages, the names in them, and keys as people see
-//! them. A key is any bytes; in an address it is percent-encoded, on a page it is escaped where it could deceive.
+//! Data: buckets, keys, values. What its pages share: the addresses of pages, the names in them,
+//! and keys as people see them. A key is any bytes; in an address it is percent-encoded, on a page
+//! it is escaped where it could deceive.
 
 use std::fmt::Write as _;
 
@@ -43,8 +44,9 @@ pub mod upload;
 pub mod value;
 pub mod wizard;
 
-/// Bytes that the page of one key has for what depends on the key: addresses, values, editor. What every page loads and
-/// the frame of this one take about 75 KiB of the 150 KiB that a page may weigh.
+/// Bytes that the page of one key has for what depends on the key: addresses, values, editor. What
+/// every page loads and the frame of this one take about 75 KiB of the 150 KiB that a page may
+/// weigh.
 const PAGE_KEY_BYTES_MAX: usize = 72 * 1024;
 
 /// The paths of these pages, as axum matches them.
@@ -144,8 +146,8 @@ pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
         .transpose()
 }
 
-/// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands around it, or is no
-/// text. Two keys are never shown alike.
+/// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands
+/// around it, or is no text. Two keys are never shown alike.
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -202,7 +204,8 @@ pub fn push_seen(text: &mut String, letter: char) {
     }
 }
 
-/// Letters without a shape that change how others are read: direction, joining, tags (Unicode's Cf).
+/// Letters without a shape that change how others are read: direction, joining, tags (Unicode's
+/// Cf).
 fn is_format(letter: char) -> bool {
     matches!(letter,
         '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{890}'..='\u{891}' | '\u{8e2}'

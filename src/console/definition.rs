@@ -10,7 +10,8 @@ use crate::form;
 use crate::form::Form;
 use ringfort_http::problem::Problem;
 
-/// The fields of a definition that its form has. A secret is none of them, so it never goes back to the browser.
+/// The fields of a definition that its form has. A secret is none of them, so it never goes back to
+/// the browser.
 pub struct Names {
     pub texts: &'static [&'static str],
     pub numbers: &'static [&'static str],
@@ -51,8 +52,8 @@ impl Names {
         self.edited(form, &Fields::default())
     }
 
-    /// Like [`Self::document`], but an untouched field keeps its stored text. The name of a sheet or a column may end in
-    /// a space, or contain a line end, which an input drops.
+    /// Like [`Self::document`], but an untouched field keeps its stored text. The name of a sheet
+    /// or a column may end in a space, or contain a line end, which an input drops.
     pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, Problem> {
         let fields = self.fields(|field| {
             let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");

@@ -1,5 +1,5 @@
-//! Renders a page of the console on behalf of another request, with that visitor's rights. A refused form and a live
-//! update thus show exactly what a reload would.
+//! Renders a page of the console on behalf of another request, with that visitor's rights. A
+//! refused form and a live update thus show exactly what a reload would.
 
 use std::sync::Arc;
 

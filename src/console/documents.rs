@@ -1,4 +1,5 @@
-//! `/documents` and `/routes`: past, present and staged versions on one line, with a diff and an editor.
+//! `/documents` and `/routes`: past, present and staged versions on one line, with a diff and an
+//! editor.
 
 use askama::Template;
 use axum::extract::State;
@@ -129,7 +130,8 @@ impl Editor {
         }
     }
 
-    /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep mixed line ends.
+    /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep
+    /// mixed line ends.
     async fn restore_line_ends(
         &mut self,
         node: &Node,

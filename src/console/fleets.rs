@@ -101,8 +101,8 @@ impl Fleets {
         }
     }
 
-    /// The definition that the form asks for. Untouched fields keep their stored values, because the form rounds the
-    /// volume and trims the patterns.
+    /// The definition that the form asks for. Untouched fields keep their stored values, because
+    /// the form rounds the volume and trims the patterns.
     fn edited(&self, form: &Form) -> Result<Document, Problem> {
         let mut document = document(form)?;
         let Some(fleet) = &self.fleet else {

@@ -1,4 +1,5 @@
-//! The fields that a browser submits, each decoded once. A handler takes them as its argument [`Form`].
+//! The fields that a browser submits, each decoded once. A handler takes them as its argument
+//! [`Form`].
 
 use std::sync::Arc;
 
@@ -47,18 +48,21 @@ const LARGE_FORMS: [(&str, usize); 9] = [
     (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
 ];
 
-/// Fields of a form: the largest of ours has forty members of an object with three each. Each costs memory beyond its bytes.
+/// Fields of a form: the largest of ours has forty members of an object with three each. Each costs
+/// memory beyond its bytes.
 const FIELDS_MAX: usize = 160;
 
 /// The fields of a form, in its order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Form(Arc<[(String, String)]>);
 
-/// What [`receive`] leaves in the request. An unreadable body refuses only a handler that takes a form.
+/// What [`receive`] leaves in the request. An unreadable body refuses only a handler that takes a
+/// form.
 #[derive(Clone)]
 struct Received(Result<Form, Problem>);
 
-/// Reads the fields of a `POST` for its handler, and returns them too. The file of an upload is not read yet.
+/// Reads the fields of a `POST` for its handler, and returns them too. The file of an upload is not
+/// read yet.
 pub(crate) async fn receive(node: &Node, parts: &mut Parts, body: Body) -> Form {
     let received = read(node, parts, body).await;
     parts.extensions.insert(Received(received.clone()));
@@ -167,7 +171,8 @@ impl Form {
             .map_err(invalid)
     }
 
-    /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
+    /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC,
+    /// as the field says.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
         let Some(text) = self.given(name) else {
             return Ok(None);
@@ -181,7 +186,8 @@ impl Form {
         Period::parse(text).map(Some).ok_or_else(invalid)
     }
 
-    /// Fails unless the field holds the name of what is about to be removed. One click is made by accident.
+    /// Fails unless the field holds the name of what is about to be removed. One click is made by
+    /// accident.
     pub fn confirm(&self, field: &str, what: &str, name: &str) -> Result<(), Problem> {
         if self.text(field).trim() == name {
             return Ok(());

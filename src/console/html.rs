@@ -1,5 +1,5 @@
-//! Edits a page that a template has rendered. Templates escape all text and close every element, so a tokenizer is
-//! enough, and what is not edited stays byte for byte.
+//! Edits a page that a template has rendered. Templates escape all text and close every element, so
+//! a tokenizer is enough, and what is not edited stays byte for byte.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -193,7 +193,8 @@ pub fn escape(text: &str) -> String {
     escaped.to_string()
 }
 
-/// Characters that steer a terminal or the direction of text become references, so the page's source stays harmless.
+/// Characters that steer a terminal or the direction of text become references, so the page's
+/// source stays harmless.
 fn escape_attribute(text: &str) -> String {
     let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
     escape(text)

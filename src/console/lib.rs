@@ -1,5 +1,6 @@
-//! The web console renders its pages on the server, and a small script keeps them live. A handler parses the request,
-//! calls `Node` and renders the result. It holds no business logic. Each page has one handler file and one template.
+//! The web console renders its pages on the server, and a small script keeps them live. A handler
+//! parses the request, calls `Node` and renders the result. It holds no business logic. Each page
+//! has one handler file and one template.
 
 use std::sync::{Arc, OnceLock};
 

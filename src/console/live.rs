@@ -1,5 +1,6 @@
-//! `/live`: server-sent events that keep an open page true. At every beat of the node the header is rendered again, and
-//! with `?page=` that whole page. The stream ends when the node stops, or the visitor loses a right.
+//! `/live`: server-sent events that keep an open page true. At every beat of the node the header is
+//! rendered again, and with `?page=` that whole page. The stream ends when the node stops, or the
+//! visitor loses a right.
 //!
 //! | event | data |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! `/sign-in`, `/sign-out`, `/claim` and one-time links begin and end sessions. `Node` checks the credentials. These
-//! handlers turn its result into a cookie or a message.
+//! `/sign-in`, `/sign-out`, `/claim` and one-time links begin and end sessions. `Node` checks the
+//! credentials. These handlers turn its result into a cookie or a message.
 
 pub mod sign_on;
 
@@ -136,8 +136,9 @@ struct Link {
     action: String,
 }
 
-/// `GET /sign-in/link/{code}`: signs in whoever opened it by hand. Anyone else gets a button first: scanners of mail
-/// and previews in chats follow links too, and another site must not choose who one is signed in as.
+/// `GET /sign-in/link/{code}`: signs in whoever opened it by hand. Anyone else gets a button first:
+/// scanners of mail and previews in chats follow links too, and another site must not choose who
+/// one is signed in as.
 pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     if is_opened_by_hand(&request) {
         return follow_link(&node, &visit, request.uri()).await;
@@ -149,7 +150,8 @@ pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request)
     })
 }
 
-/// Browsers say where a navigation comes from; a program that says nothing must at least be on this machine.
+/// Browsers say where a navigation comes from; a program that says nothing must at least be on this
+/// machine.
 fn is_opened_by_hand(request: &Request) -> bool {
     let site = request
         .headers()

@@ -1,5 +1,5 @@
-//! `/logs`: searches and downloads the merged log of all machines. The filters are query parameters. The page with the
-//! newest lines updates live if JavaScript is enabled.
+//! `/logs`: searches and downloads the merged log of all machines. The filters are query
+//! parameters. The page with the newest lines updates live if JavaScript is enabled.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -37,7 +37,8 @@ const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 /// Machines that a folded row names.
 const MACHINES_SHOWN_MAX: usize = 3;
 
-/// The page truncates a line's target, message and details to this size each. The download has the full text.
+/// The page truncates a line's target, message and details to this size each. The download has the
+/// full text.
 const LOG_SHOWN_BYTES_MAX: usize = 400;
 
 /// The log target of lines that mirror audit log entries.
@@ -276,7 +277,8 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
 fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
-    // Start at the first line even if `since` is earlier: the search may have stopped there, or the log was rotated.
+    // Start at the first line even if `since` is earlier: the search may have stopped there, or the
+    // log was rotated.
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 

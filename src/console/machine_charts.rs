@@ -1,4 +1,5 @@
-//! Charts of all machines together. Their clocks and looks differ by seconds: what they did is put into slots of time.
+//! Charts of all machines together. Their clocks and looks differ by seconds: what they did is put
+//! into slots of time.
 
 use std::collections::BTreeMap;
 

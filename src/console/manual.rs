@@ -1,5 +1,5 @@
-//! `/manual/`: serves the pages of `ringfort-manual` to anybody. The handlers take no state, so the rescue console has
-//! the same ones, and a page tells a stranger nothing about the cluster.
+//! `/manual/`: serves the pages of `ringfort-manual` to anybody. The handlers take no state, so the
+//! rescue console has the same ones, and a page tells a stranger nothing about the cluster.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};

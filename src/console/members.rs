@@ -1,5 +1,5 @@
-//! `/members`: every machine of the cluster with its state, its two lights and how it does, page by page; and the line
-//! that brings in one more. Live where script runs.
+//! `/members`: every machine of the cluster with its state, its two lights and how it does, page by
+//! page; and the line that brings in one more. Live where script runs.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ pub const LIST: &str = "/members";
 pub const INVITE: &str = "/members/invite";
 /// Lines made at once: a rack is filled by a script, with `ringfort invite`.
 const INVITES_AT_ONCE: usize = 5;
-/// How long an invite may be good, in words of the form; the first is the choice unless another is made.
+/// How long an invite may be good, in words of the form; the first is the choice unless another is
+/// made.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
 
 /// Free space below this part of a disk deserves a look: time to order another one.
@@ -343,7 +344,8 @@ fn view(node: &Node, choice: &Choice) -> View {
 
 /// The page of all these machines, which are in order, that was chosen.
 fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
-    // Several on one machine are all like that, and so may be those behind proxies: one that differs was forgotten.
+    // Several on one machine are all like that, and so may be those behind proxies: one that
+    // differs was forgotten.
     if all.iter().any(|row| row.open) {
         for row in all.iter_mut().filter(|row| row.local) {
             (row.needs_a_look, row.serving.kind) = (true, "warn");

@@ -90,7 +90,8 @@ const TABS: [Entry; 24] = [
     entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
 ];
 
-/// Pages that are needed less often, each with the tab that links to it. The other pages of the settings have cards.
+/// Pages that are needed less often, each with the tab that links to it. The other pages of the
+/// settings have cards.
 const BELOW: [(&str, Entry); 6] = [
     (
         "Machines",

@@ -1,4 +1,5 @@
-//! `/outcomes`: the lasting changes and every series. With `kind` and `object`, the charts and series of one resource.
+//! `/outcomes`: the lasting changes and every series. With `kind` and `object`, the charts and
+//! series of one resource.
 
 use std::sync::Arc;
 

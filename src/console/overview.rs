@@ -1,4 +1,5 @@
-//! `/`: whether the site works, with its traffic, app, devices and machines. It reads only counters, and no stored data.
+//! `/`: whether the site works, with its traffic, app, devices and machines. It reads only
+//! counters, and no stored data.
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ struct View {
 }
 
 impl Overview {
-    /// The first steps come before the figures only while the cluster has neither users of its data nor an alarm.
+    /// The first steps come before the figures only while the cluster has neither users of its data
+    /// nor an alarm.
     fn steps_lead(&self) -> bool {
         self.view.alarms.is_empty() && self.steps.as_ref().is_some_and(|steps| !steps.is_in_use())
     }

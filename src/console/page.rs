@@ -1,5 +1,6 @@
-//! What all pages share: who visits, the frame around the content, the headers that lock the browser down, and how a
-//! refusal looks. A page is one handler file and one template that extends `layout.html`:
+//! What all pages share: who visits, the frame around the content, the headers that lock the
+//! browser down, and how a refusal looks. A page is one handler file and one template that extends
+//! `layout.html`:
 //!
 //! ```ignore
 //! #[derive(Template)]
@@ -53,7 +54,8 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 const HEADERS: [(HeaderName, &str); 7] = [
     (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // Not `no-referrer`: with it a browser says `Origin: null` with our own forms, and could not prove where it is.
+    // Not `no-referrer`: with it a browser says `Origin: null` with our own forms, and could not
+    // prove where it is.
     (header::REFERRER_POLICY, "same-origin"),
     (
         HeaderName::from_static("cross-origin-opener-policy"),
@@ -115,8 +117,8 @@ impl Theme {
     }
 }
 
-/// Marks a request whose response stands in for the page at this URL, such as the result of a form. A live update would
-/// replace what it shows.
+/// Marks a request whose response stands in for the page at this URL, such as the result of a form.
+/// A live update would replace what it shows.
 #[derive(Debug, Clone)]
 pub struct Snapshot(pub String);
 
@@ -182,7 +184,8 @@ pub struct Page {
     pub user: String,
     /// Who visits: a page offers what they may.
     pub caller: Caller,
-    /// Whether they may see how the node runs; where not, the page says no more of it than its name.
+    /// Whether they may see how the node runs; where not, the page says no more of it than its
+    /// name.
     pub observes: bool,
     pub theme: Theme,
     /// Path and query of this page.
@@ -369,7 +372,8 @@ pub fn render_at(url: String, template: &impl Template) -> Answer {
     Ok(response)
 }
 
-/// Refuses a form on a page that the handler has rendered, where a reload of the form's own page would not do.
+/// Refuses a form on a page that the handler has rendered, where a reload of the form's own page
+/// would not do.
 pub fn refuse_on(problem: Problem, template: &impl Template) -> Answer {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
@@ -461,7 +465,8 @@ pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response 
     )
 }
 
-/// What a browser gets when the gate does not let it in: the way to the sign-in, or a page that says why.
+/// What a browser gets when the gate does not let it in: the way to the sign-in, or a page that
+/// says why.
 pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         // A program that lost its way, or script of ours: the document, as everywhere else.

@@ -1,7 +1,7 @@
 //! The parts of the layout and the most used macros of `parts.html`, as templates of their own.
 //!
-//! askama expands a layout into each page and a macro into each call. A template here is compiled once. Each one
-//! escapes its values itself, so its output is [`HtmlSafe`].
+//! askama expands a layout into each page and a macro into each call. A template here is compiled
+//! once. Each one escapes its values itself, so its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};

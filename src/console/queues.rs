@@ -1,4 +1,5 @@
-//! `/queues`: the job counts of all queues. A single queue is shown on its bucket's page, by `data::queue`.
+//! `/queues`: the job counts of all queues. A single queue is shown on its bucket's page, by
+//! `data::queue`.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,6 +1,6 @@
-//! The rescue console runs in place of a node that fails at every start. It shows the failure, crash reports, the log,
-//! the disk's state and the next steps. It looks like the normal console, but has no scripts or live updates, because
-//! no node is running.
+//! The rescue console runs in place of a node that fails at every start. It shows the failure,
+//! crash reports, the log, the disk's state and the next steps. It looks like the normal console,
+//! but has no scripts or live updates, because no node is running.
 
 use std::sync::OnceLock;
 
@@ -255,8 +255,8 @@ fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Respo
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// Builds the response for a request that is rejected before it reaches a handler, such as one that lacks access or
-/// matches no route.
+/// Builds the response for a request that is rejected before it reaches a handler, such as one that
+/// lacks access or matches no route.
 fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         return page::lock_down(problem.into_response());

@@ -1,5 +1,5 @@
-//! The middleware around every handler of the console. It gives all pages and forms the same behaviour, so a handler
-//! only returns a page, a redirect or a refusal:
+//! The middleware around every handler of the console. It gives all pages and forms the same
+//! behaviour, so a handler only returns a page, a redirect or a refusal:
 //!
 //! - A refusal is shown on the page of its form, with all input but secrets.
 //! - A form with `data-edit` is refused if what it showed has changed.
@@ -196,7 +196,8 @@ impl Responder {
             return Err(problem.into());
         };
 
-        // The digests must be those of the stored values, so they are taken before the form is filled in.
+        // The digests must be those of the stored values, so they are taken before the form is
+        // filled in.
         let page = complete(
             &page,
             &Visit {
@@ -249,7 +250,8 @@ async fn complete_response(response: Response, visit: &Visit) -> Answer {
     Ok(Response::from_parts(parts, page.into()))
 }
 
-/// Adds the hidden fields that this middleware reads, and disables the links that the visitor may not follow.
+/// Adds the hidden fields that this middleware reads, and disables the links that the visitor may
+/// not follow.
 pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
     let mut document = Document::parse(page)?;
     let here = without_success(&visit.here);

@@ -1,5 +1,5 @@
-//! `/ring`: who owns what, drawn; how every partition stands; where a key is; what is staged, and what is on its way. The
-//! drawing is made here, from the layout that this node knows.
+//! `/ring`: who owns what, drawn; how every partition stands; where a key is; what is staged, and
+//! what is on its way. The drawing is made here, from the layout that this node knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,7 +48,8 @@ pub const RESUME: &str = "/ring/resume";
 /// A longer list would make the page heavy, so with more buckets the name is typed.
 const BUCKETS_OFFERED: usize = 100;
 
-/// How long handoff may be paused, in words of the form; the first is the choice unless another is made.
+/// How long handoff may be paused, in words of the form; the first is the choice unless another is
+/// made.
 pub const PAUSES: [(&str, &str); 4] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),
@@ -277,8 +278,8 @@ fn sentence(
     }
 }
 
-/// The parts of which a machine is to hold a copy that it does not have yet. Unlike [`TransferView::partitions`], this
-/// counts what the column "Parts" counts.
+/// The parts of which a machine is to hold a copy that it does not have yet. Unlike
+/// [`TransferView::partitions`], this counts what the column "Parts" counts.
 pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
     let is_due = |partition: &&PartitionView| {
         let target = partition.next.as_ref().unwrap_or(&partition.now);
@@ -467,7 +468,8 @@ pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
     Ok(see_ring("cleared"))
 }
 
-/// `POST /ring/commit`: the plan that was shown; what only removed machines had is given up where that is typed.
+/// `POST /ring/commit`: the plan that was shown; what only removed machines had is given up where
+/// that is typed.
 pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let bad = |_no_number| {
         Problem::unprocessable(

@@ -1,5 +1,5 @@
-//! Numbers, instants and text as people read them: sizes in the unit that fits, instants in UTC (script turns them into the
-//! operator's zone), ages, commands within a sentence.
+//! Numbers, instants and text as people read them: sizes in the unit that fits, instants in UTC
+//! (script turns them into the operator's zone), ages, commands within a sentence.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -55,7 +55,8 @@ fn age(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// The class of a machine's colour. It follows from the number alone, so it stays when other machines come and go.
+/// The class of a machine's colour. It follows from the number alone, so it stays when other
+/// machines come and go.
 pub fn colour(machine: impl Borrow<u64>) -> &'static str {
     match machine.borrow() % 7 {
         1 => "m1",
@@ -73,7 +74,8 @@ pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
-/// Capitalises an error message and ends it with a full stop. An author's name before a colon stays as it is.
+/// Capitalises an error message and ends it with a full stop. An author's name before a colon stays
+/// as it is.
 pub fn sentence(text: &str) -> String {
     let is_name = text
         .split(' ')
@@ -145,7 +147,8 @@ pub trait Message {
 }
 
 impl Message for str {
-    /// Unlike [`Prose`], it leaves names and times alone: a refusal quotes what was typed, and shows what to type.
+    /// Unlike [`Prose`], it leaves names and times alone: a refusal quotes what was typed, and
+    /// shows what to type.
     fn html(&self) -> String {
         let paired = self.matches('`').count() / 2 * 2;
         let part = |(at, part): (usize, &str)| {

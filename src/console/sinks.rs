@@ -1,4 +1,5 @@
-//! `/sinks`: all sinks with the form for a new one, and one sink with its parked events, its balance and its form.
+//! `/sinks`: all sinks with the form for a new one, and one sink with its parked events, its
+//! balance and its form.
 
 use std::collections::BTreeSet;
 
@@ -161,7 +162,8 @@ impl<'a> One<'a> {
 }
 
 impl Detail {
-    /// A part that fails says why, so that the rest of the page still works while machines are down.
+    /// A part that fails says why, so that the rest of the page still works while machines are
+    /// down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text("from")?.unwrap_or_default();

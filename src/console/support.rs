@@ -100,7 +100,8 @@ pub async fn send(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
     Ok(page::see_other("/support?done=sent"))
 }
 
-/// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it names none.
+/// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it
+/// names none.
 pub async fn decide(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let request = form.text("request");
     let Some(bundle) = form.given("id") else {

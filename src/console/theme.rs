@@ -1,4 +1,5 @@
-//! `/theme`: keeps the choice in a cookie, so that the server draws the right page at once, with and without script.
+//! `/theme`: keeps the choice in a cookie, so that the server draws the right page at once, with
+//! and without script.
 
 use axum::http::{HeaderValue, header};
 

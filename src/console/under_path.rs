@@ -1,5 +1,6 @@
-//! The console behind a proxy that serves it under a path such as `/store/`, and says so in `X-Forwarded-Prefix`: addresses in
-//! pages, in their live parts and in redirects begin with that path.
+//! The console behind a proxy that serves it under a path such as `/store/`, and says so in
+//! `X-Forwarded-Prefix`: addresses in pages, in their live parts and in redirects begin with that
+//! path.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -64,7 +65,8 @@ fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{prefix}{to}").into_bytes()).ok()
 }
 
-/// Prefixes the addresses in tags. Text and the values of fields are the user's data, which a form would save altered.
+/// Prefixes the addresses in tags. Text and the values of fields are the user's data, which a form
+/// would save altered.
 fn in_text(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;

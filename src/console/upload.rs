@@ -1,5 +1,5 @@
-//! Reads a form with a file (`multipart/form-data`, RFC 7578). It holds the small fields before the file, and passes the
-//! file on piece by piece.
+//! Reads a form with a file (`multipart/form-data`, RFC 7578). It holds the small fields before the
+//! file, and passes the file on piece by piece.
 
 use std::convert::Infallible;
 use std::io;
@@ -37,7 +37,8 @@ pub struct Upload {
     file: Option<Field<'static>>,
 }
 
-/// Carries an upload from the middleware to its handler. The extensions of a request must be `Clone`.
+/// Carries an upload from the middleware to its handler. The extensions of a request must be
+/// `Clone`.
 #[derive(Clone)]
 struct Received(Arc<Mutex<Option<Upload>>>);
 
@@ -62,7 +63,8 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
     multer::parse_boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
-/// Gives the parser a piece only when it cannot go on. Otherwise it would buffer all that arrives, without a limit.
+/// Gives the parser a piece only when it cannot go on. Otherwise it would buffer all that arrives,
+/// without a limit.
 struct Feed {
     pieces: Pieces,
     /// The parser takes it from here. `Some(None)` is the end of the body.

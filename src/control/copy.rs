@@ -1,9 +1,11 @@
-//! Keeps a second copy of the control state beside the control directory, in the format of a snapshot.
+//! Keeps a second copy of the control state beside the control directory, in the format of a
+//! snapshot.
 //!
-//! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets would be unknown.
-//! The copy is therefore written whenever ids or members change, after each change of an operator, with each snapshot,
-//! and at the close. It also replaces a damaged snapshot, gives a member its peers' addresses and keys, and shows that
-//! older files were put back.
+//! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets
+//! would be unknown. The copy is therefore written whenever ids or members change, after each
+//! change of an operator, with each snapshot, and at the close. It also replaces a damaged
+//! snapshot, gives a member its peers' addresses and keys, and shows that older files were put
+//! back.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! Records that this node leaves its history for another, until it has dropped the data of the buckets whose ids mean
-//! something else there. The file is written before the other history's snapshot, and read at the next start.
+//! Records that this node leaves its history for another, until it has dropped the data of the
+//! buckets whose ids mean something else there. The file is written before the other history's
+//! snapshot, and read at the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ const CONTEXT: &[u8] = b"control fork";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The generation of the other history. While the control state has a lower one, its snapshot was not stored.
+    /// The generation of the other history. While the control state has a lower one, its snapshot
+    /// was not stored.
     pub generation: u64,
     /// The data of all buckets from this number on must go.
     pub first_bucket: u32,

@@ -1,6 +1,7 @@
-//! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter from its first start,
-//! so nothing is converted when others join. This file opens the group and reports its status. `propose` submits
-//! commands, `ticker` runs elections and periodic work, and `membership` changes the voters.
+//! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter
+//! from its first start, so nothing is converted when others join. This file opens the group and
+//! reports its status. `propose` submits commands, `ticker` runs elections and periodic work, and
+//! `membership` changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -51,17 +52,21 @@ mod tests;
 
 /// Bytes of the control journal after which a snapshot replaces it.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
-/// Log entries kept after a snapshot, so that a briefly absent node catches up without receiving the whole state.
+/// Log entries kept after a snapshot, so that a briefly absent node catches up without receiving
+/// the whole state.
 const CONTROL_LOG_KEEP: u64 = 64;
 /// The size of a snapshot chunk. At the lowest throughput it takes a fifth of its timeout.
 const CONTROL_PIECE_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further ones get 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
-/// openraft's own lease. It is shorter than ours, so that a voter that reports no leader also grants its vote.
+/// openraft's own lease. It is shorter than ours, so that a voter that reports no leader also
+/// grants its vote.
 const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
-/// How long a candidate waits for a vote, which is synced before it is given. openraft requires less than its lease.
+/// How long a candidate waits for a vote, which is synced before it is given. openraft requires
+/// less than its lease.
 const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(590);
-/// How long a request waits for a node on a slow line that is behind. It receives about 1 MB in that time.
+/// How long a request waits for a node on a slow line that is behind. It receives about 1 MB in
+/// that time.
 const CONTROL_CATCH_UP_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. The last one is installed before its response.
 const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
@@ -184,8 +189,9 @@ fn ended(error: impl std::fmt::Display) -> JournalError {
 }
 
 impl Group {
-    /// Opens the group's journal in `dir` and starts Raft. A sole voter has its whole state when this returns; other
-    /// nodes get the rest from their leader. A snapshot or record that does not decode is corruption.
+    /// Opens the group's journal in `dir` and starts Raft. A sole voter has its whole state when
+    /// this returns; other nodes get the rest from their leader. A snapshot or record that does not
+    /// decode is corruption.
     pub async fn open(
         dir: &Path,
         me: NodeId,
@@ -292,8 +298,8 @@ impl Group {
         self.0.view.clone()
     }
 
-    /// How long ago this node was last in contact with a leader that holds a majority, and had everything committed at
-    /// that time. `None` if it never was.
+    /// How long ago this node was last in contact with a leader that holds a majority, and had
+    /// everything committed at that time. `None` if it never was.
     pub fn contact(&self) -> Option<Duration> {
         self.0.contact()
     }
@@ -340,7 +346,8 @@ impl Group {
         self.0.status()
     }
 
-    /// Asks another node for its status. Recovery uses this to find a reachable node with a longer log.
+    /// Asks another node for its status. Recovery uses this to find a reachable node with a longer
+    /// log.
     pub async fn status_of(&self, node: NodeId, within: Duration) -> Result<Status, LaneError> {
         let Response::Status(status) = self.0.link.ask_status(node, within).await? else {
             return Err(LaneError::NoAnswer);
@@ -348,7 +355,8 @@ impl Group {
         Ok(*status)
     }
 
-    /// Whether a wait that began at `since` should go on past its timeout, because large entries are still arriving.
+    /// Whether a wait that began at `since` should go on past its timeout, because large entries
+    /// are still arriving.
     pub fn is_worth_waiting(&self, since: Instant) -> bool {
         self.0.is_worth_waiting(since)
     }
@@ -358,7 +366,8 @@ impl Group {
         self.0.link.throughput(node)
     }
 
-    /// A hint that the leader is gone, such as a reset connection. It lets an election start a little sooner.
+    /// A hint that the leader is gone, such as a reset connection. It lets an election start a
+    /// little sooner.
     pub fn leader_seems_gone(&self) {
         self.0.campaign().leader_seems_gone();
     }

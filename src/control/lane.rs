@@ -1,5 +1,5 @@
-//! Defines the transport that the group needs, and sends requests over it. `replication` implements openraft's network,
-//! and `fragments` splits large requests.
+//! Defines the transport that the group needs, and sends requests over it. `replication` implements
+//! openraft's network, and `fragments` splits large requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -36,8 +36,8 @@ pub enum LaneError {
 
 pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
 
-/// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach `Group::handle` on the peer,
-/// with the node id from the caller's certificate.
+/// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach
+/// `Group::handle` on the peer, with the node id from the caller's certificate.
 pub trait RaftLane: Send + Sync + 'static {
     fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_>;
 }
@@ -94,8 +94,8 @@ impl Link {
         self.view.borrow().state.generation
     }
 
-    /// The timeout begins when a large request has been transferred. An invalid response, or one from an older
-    /// generation, counts as `NoAnswer`.
+    /// The timeout begins when a large request has been transferred. An invalid response, or one
+    /// from an older generation, counts as `NoAnswer`.
     pub async fn ask(
         &self,
         to: NodeId,
@@ -113,7 +113,8 @@ impl Link {
         .await
     }
 
-    /// A peer of a later generation responds too. A voter that has lost entries needs its term before it can follow it.
+    /// A peer of a later generation responds too. A voter that has lost entries needs its term
+    /// before it can follow it.
     pub async fn ask_status(&self, to: NodeId, within: Duration) -> Result<Response, LaneError> {
         self.call(
             to,

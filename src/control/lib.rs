@@ -1,5 +1,5 @@
-//! The control group uses Raft to order the commands of `proto::control`. A single node is a group of one.
-//! [`consensus`] defines the interface for the layers above, and [`group`] implements it.
+//! The control group uses Raft to order the commands of `proto::control`. A single node is a group
+//! of one. [`consensus`] defines the interface for the layers above, and [`group`] implements it.
 
 pub mod consensus;
 pub mod copy;

@@ -1,9 +1,11 @@
-//! The Raft log has its own journal. Entries, votes, truncations, purges and the commit index are records in the order
-//! of their occurrence. All entries since the last purge stay in memory, and snapshots bound them.
+//! The Raft log has its own journal. Entries, votes, truncations, purges and the commit index are
+//! records in the order of their occurrence. All entries since the last purge stay in memory, and
+//! snapshots bound them.
 //!
-//! Records are written one at a time, and the writer waits until each is durable. Only the commit index is not awaited,
-//! because a node that loses it learns it again. A full disk refuses a record before writing any of it, so the log
-//! retries until there is room. A failed sync is never retried and ends the process.
+//! Records are written one at a time, and the writer waits until each is durable. Only the commit
+//! index is not awaited, because a node that loses it learns it again. A full disk refuses a record
+//! before writing any of it, so the log retries until there is room. A failed sync is never retried
+//! and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -87,8 +89,8 @@ fn failed(error: impl std::error::Error + 'static) -> Failed {
 }
 
 impl Log {
-    /// Opens the journal in `dir`. `snapshot` is the last entry in the snapshot. A record that does not decode is
-    /// corruption.
+    /// Opens the journal in `dir`. `snapshot` is the last entry in the snapshot. A record that does
+    /// not decode is corruption.
     pub fn open(
         dir: &Path,
         birth: Option<Birth>,
@@ -138,8 +140,8 @@ impl Log {
         lock(&self.kept).ballot
     }
 
-    /// Makes a former leader win a new election before it leads again. Its journal may have been rolled back, so in its
-    /// old term it could reuse the indexes of entries that it has lost.
+    /// Makes a former leader win a new election before it leads again. Its journal may have been
+    /// rolled back, so in its old term it could reuse the indexes of entries that it has lost.
     pub fn resign(&self) {
         if let Some(ballot) = lock(&self.kept)
             .ballot
@@ -193,7 +195,8 @@ impl Log {
         );
     }
 
-    /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the journal is closed.
+    /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the
+    /// journal is closed.
     pub async fn has_room(&self, len: usize) -> Option<bool> {
         // Leave room for a commit record and a mark.
         const AROUND: usize = 4096;
@@ -321,7 +324,8 @@ impl RaftLogStorage<Types> for Log {
             .journal
             .submit(Record::Committed(committed).seal(), ack)
         {
-            // Without this record, the next start only learns the commit index later, from a leader.
+            // Without this record, the next start only learns the commit index later, from a
+            // leader.
             Ok(_)
             | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => {
                 Ok(())
@@ -333,8 +337,8 @@ impl RaftLogStorage<Types> for Log {
         Ok(lock(&self.kept).committed.map(Into::into))
     }
 
-    /// openraft does nothing else until the callback runs, so this waits until the entries are durable and calls it
-    /// directly.
+    /// openraft does nothing else until the callback runs, so this waits until the entries are
+    /// durable and calls it directly.
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), Failed>
     where
         I: IntoIterator<Item = Entry<Types>> + OptionalSend,

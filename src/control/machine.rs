@@ -1,5 +1,5 @@
-//! The Raft state machine applies committed entries to `proto::control::State` and makes snapshots. Readers see a
-//! complete state with its log index, and are notified of each new one.
+//! The Raft state machine applies committed entries to `proto::control::State` and makes snapshots.
+//! Readers see a complete state with its log index, and are notified of each new one.
 
 #![expect(clippy::result_large_err, reason = "the errors are openraft's")]
 
@@ -143,8 +143,8 @@ impl Machine {
     }
 }
 
-/// Logs an audit entry, because the log may keep it longer than the audit does. All texts are quoted, so it takes one
-/// line.
+/// Logs an audit entry, because the log may keep it longer than the audit does. All texts are
+/// quoted, so it takes one line.
 fn log(entry: &audit::Entry) {
     let audit::Entry {
         seq,

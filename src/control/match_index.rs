@@ -1,5 +1,5 @@
-//! Tracks the match index of each voter, from responses before openraft sees them. No entry commits unless a majority
-//! in this table has it. Also tracks how far the snapshot on disk reaches.
+//! Tracks the match index of each voter, from responses before openraft sees them. No entry commits
+//! unless a majority in this table has it. Also tracks how far the snapshot on disk reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,8 +32,8 @@ struct Table {
 struct Reach {
     /// The index of its last entry plus one, or 0 if there is no snapshot.
     next: u64,
-    /// A leader has begun to send a snapshot since the start. From then on a purge waits for the snapshot on disk,
-    /// because openraft may request the purge before the snapshot is installed.
+    /// A leader has begun to send a snapshot since the start. From then on a purge waits for the
+    /// snapshot on disk, because openraft may request the purge before the snapshot is installed.
     received: bool,
     /// A received snapshot could not be written.
     failed: bool,
@@ -57,7 +57,8 @@ impl Matched {
         self.me == node
     }
 
-    /// Records that `node` answered a request sent at `asked` under this ballot, and has all entries up to `last`.
+    /// Records that `node` answered a request sent at `asked` under this ballot, and has all
+    /// entries up to `last`.
     pub fn has(&self, ballot: Ballot, node: u64, last: Option<u64>, asked: Instant) {
         let mut table = self.table();
         // A response may arrive after this node has been elected again.
@@ -85,8 +86,9 @@ impl Matched {
         self.table().members = members;
     }
 
-    /// Checks that a majority has an entry that is about to be committed. Only the leader can check. `own` is its last
-    /// index, and `members` the latest membership in its log. The error explains the count.
+    /// Checks that a majority has an entry that is about to be committed. Only the leader can
+    /// check. `own` is its last index, and `members` the latest membership in its log. The error
+    /// explains the count.
     pub fn check(
         &self,
         committed: Id,
@@ -121,7 +123,8 @@ impl Matched {
         ))
     }
 
-    /// When a majority last confirmed this ballot, measured by when the requests were sent. `None` if that is unknown.
+    /// When a majority last confirmed this ballot, measured by when the requests were sent. `None`
+    /// if that is unknown.
     pub fn held_since(&self, ballot: Ballot, members: &Members, now: Instant) -> Option<Instant> {
         let table = self.table();
         let heard = |node: u64| {
@@ -158,7 +161,8 @@ impl Matched {
         self.snapshot.send_modify(|reach| reach.failed = true);
     }
 
-    /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could not be written.
+    /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could
+    /// not be written.
     pub async fn snapshot_holds(&self, upto: u64) -> io::Result<()> {
         let mut watch = self.snapshot.subscribe();
         let holds = |reach: &Reach| !reach.received || reach.next > upto;
@@ -232,7 +236,8 @@ mod tests {
             check(5, 4, LEAD).is_err(),
             "its own disk counts as any other"
         );
-        // Responses under another ballot do not count, and a follower trusts the leader's commit index.
+        // Responses under another ballot do not count, and a follower trusts the leader's commit
+        // index.
         assert!(check(5, 5, Ballot { term: 4, ..LEAD }).is_err());
         assert!(check(5, 5, Ballot { node: 2, ..LEAD }).is_ok());
         // During a membership change each set needs a majority.

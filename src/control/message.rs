@@ -1,5 +1,5 @@
-//! Defines the requests and responses of the control lane. Each is versioned and bounded. Each carries the cluster's
-//! generation, so messages from before a recovery no longer count.
+//! Defines the requests and responses of the control lane. Each is versioned and bounded. Each
+//! carries the cluster's generation, so messages from before a recovery no longer count.
 
 use serde::{Deserialize, Serialize};
 
@@ -67,9 +67,11 @@ pub enum Request {
     Status,
     /// A heartbeat from a leader whose disk is slow.
     StillLeads(Ballot),
-    /// Asks whether the receiver has lost its vote with a part of its journal. Releases before 0.5.0 respond `Unable`.
+    /// Asks whether the receiver has lost its vote with a part of its journal. Releases before
+    /// 0.5.0 respond `Unable`.
     HasLostVote,
-    /// A part of a large request. Releases before 0.6.0 do not know this variant, or the later ones.
+    /// A part of a large request. Releases before 0.6.0 do not know this variant, or the later
+    /// ones.
     Fragment {
         transfer: u64,
         offset: u32,
@@ -111,7 +113,8 @@ pub enum Response {
     /// To [`Request::Piece`]: the transfer must restart.
     PieceFromStart,
     Proposed(Proposed),
-    /// To [`Request::HearLeader`]: whether the responder hears no leader and would vote for the sender.
+    /// To [`Request::HearLeader`]: whether the responder hears no leader and would vote for the
+    /// sender.
     HearNone(bool),
     /// The commit index plus one.
     ReadIndex(u64),
@@ -140,7 +143,8 @@ pub struct Comparison {
     pub lineage: Lineage,
     /// The responder's buckets that it has created since the histories forked, if they did.
     pub own_buckets: Vec<String>,
-    /// The names and ids of all its buckets. The requester's history may have removed or replaced some.
+    /// The names and ids of all its buckets. The requester's history may have removed or replaced
+    /// some.
     pub buckets: Vec<(String, BucketId)>,
     /// Its last audit entry, as a phrase.
     pub last_change: String,
@@ -160,7 +164,8 @@ pub enum Appended {
 /// The outcome of a command. After anything but `Done` and `Unknown`, nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposed {
-    /// It is committed, or changes nothing. It is visible on a node that has applied all entries before `next`.
+    /// It is committed, or changes nothing. It is visible on a node that has applied all entries
+    /// before `next`.
     Done {
         applied: Applied,
         next: u64,

@@ -1,8 +1,9 @@
-//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a survivor the only voter after its
-//! group lost the majority. [`salvage`] deals with damaged files.
+//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a survivor the
+//! only voter after its group lost the majority. [`salvage`] deals with damaged files.
 //!
-//! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No other log reaches that
-//! far. So every other node takes the whole snapshot and mixes in none of its own entries.
+//! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No
+//! other log reaches that far. So every other node takes the whole snapshot and mixes in none of
+//! its own entries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,8 @@ pub mod salvage;
 
 /// How far the new group's index jumps ahead: further than any log will reach.
 const AHEAD: u64 = 1 << 40;
-/// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen many more elections.
+/// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen
+/// many more elections.
 const TERMS_AHEAD: u64 = 1 << 20;
 
 /// What the rest of a data directory shows about lost entries.
@@ -56,7 +58,8 @@ struct Found {
 /// An empty file that marks a control directory as older than the node's data.
 const OUTDATED: &str = "OUTDATED";
 
-/// Records that the data has ids which this directory has not issued, so that the doctor repairs it.
+/// Records that the data has ids which this directory has not issued, so that the doctor repairs
+/// it.
 pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
     data_dir::write_whole(&dir.join(OUTDATED), &[])
 }
@@ -106,7 +109,8 @@ fn look(dir: &Path) -> Result<Found, JournalError> {
 }
 
 impl Found {
-    /// The state after all entries, including uncommitted ones, because a survivor cannot tell which were committed.
+    /// The state after all entries, including uncommitted ones, because a survivor cannot tell
+    /// which were committed.
     fn state(&self) -> State {
         let mut current = self.snapshot.clone();
         for entry in self
@@ -123,7 +127,8 @@ impl Found {
     }
 }
 
-/// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is corruption.
+/// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is
+/// corruption.
 pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
     let found = look(dir)?;
     Ok((found.state(), found.report))
@@ -176,7 +181,8 @@ pub enum PeerStatus {
     Later,
 }
 
-/// Asks a peer for its status on behalf of a stopped node. An unexpected response counts as `NoAnswer`.
+/// Asks a peer for its status on behalf of a stopped node. An unexpected response counts as
+/// `NoAnswer`.
 pub async fn ask(
     lane: &dyn RaftLane,
     to: NodeId,
@@ -211,7 +217,8 @@ pub async fn ask(
     }
 }
 
-/// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can only prevent a recovery.
+/// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can
+/// only prevent a recovery.
 pub async fn confirms_lost_vote(
     lane: &dyn RaftLane,
     to: NodeId,
@@ -231,7 +238,8 @@ pub async fn confirms_lost_vote(
         == Some(Response::HasLostVote(true))
 }
 
-/// Compares a peer's history with that of a stopped node. `None` if the peer does not respond, or runs an older release.
+/// Compares a peer's history with that of a stopped node. `None` if the peer does not respond, or
+/// runs an older release.
 pub async fn compare(
     lane: &dyn RaftLane,
     to: NodeId,
@@ -257,8 +265,8 @@ async fn call(
     Some(ResponseFrame::unseal(&lane.call(to, request.seal(), within).await.ok()?)?.answer)
 }
 
-/// Makes this node the only voter of its group, with all its entries, after the majority is permanently lost. The old
-/// directory is moved to `aside`. Nothing changes before the last step.
+/// Makes this node the only voter of its group, with all its entries, after the majority is
+/// permanently lost. The old directory is moved to `aside`. Nothing changes before the last step.
 ///
 /// The caller must first check that no reachable voter knows more, and call [`finish_earlier`].
 pub fn recover(
@@ -294,8 +302,9 @@ pub fn recover(
     )
 }
 
-/// Replaces a damaged control directory, and returns a description of each loss. A single node keeps all that is
-/// readable. A member loses nothing: it gets the rest from its peers. The damaged files are moved to `aside`.
+/// Replaces a damaged control directory, and returns a description of each loss. A single node
+/// keeps all that is readable. A member loses nothing: it gets the rest from its peers. The damaged
+/// files are moved to `aside`.
 ///
 /// `find_evidence` reads the node's data. It is called only if entries are lost.
 pub fn accept_loss(
@@ -345,8 +354,8 @@ fn io() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes an earlier attempt that stopped between its two renames, and returns whether there was one. What an attempt
-/// left before that point is removed, so that it cannot replace a later state.
+/// Completes an earlier attempt that stopped between its two renames, and returns whether there was
+/// one. What an attempt left before that point is removed, so that it cannot replace a later state.
 pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     let fresh = fresh(dir);
     if !fresh.try_exists().map_err(io())? {
@@ -371,7 +380,8 @@ fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
         .map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
 }
 
-/// Builds the new directory beside the old one and renames last, so an interruption leaves the old one as it was.
+/// Builds the new directory beside the old one and renames last, so an interruption leaves the old
+/// one as it was.
 fn replace(dir: &Path, aside: &Path, birth: Birth, start: &Snapshot) -> Result<(), JournalError> {
     let fresh = fresh(dir);
     data_dir::make(&fresh).map_err(io())?;

@@ -1,7 +1,8 @@
 //! A snapshot stores the control state in one file and replaces the older part of the log.
 //!
-//! A separate thread writes it, so a slow disk blocks no async thread. Only one write runs at a time. An older snapshot
-//! never replaces a newer one from the leader, because the log is purged up to the newer.
+//! A separate thread writes it, so a slow disk blocks no async thread. Only one write runs at a
+//! time. An older snapshot never replaces a newer one from the leader, because the log is purged up
+//! to the newer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -112,8 +113,9 @@ impl Writer {
         self.pen.lock()
     }
 
-    /// Starts writing a snapshot after any write in progress, and returns a receiver for the result. A newer snapshot
-    /// is not replaced. Fails if the writer is closed or no thread can be started.
+    /// Starts writing a snapshot after any write in progress, and returns a receiver for the
+    /// result. A newer snapshot is not replaced. Fails if the writer is closed or no thread can be
+    /// started.
     pub fn begin(
         &self,
         last: Option<Id>,

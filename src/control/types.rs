@@ -1,5 +1,5 @@
-//! Configures openraft's types, and defines our own stored and wire forms of ids, votes, memberships and entries. So
-//! the disk format does not depend on another crate's layout.
+//! Configures openraft's types, and defines our own stored and wire forms of ids, votes,
+//! memberships and entries. So the disk format does not depend on another crate's layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;

@@ -6,9 +6,10 @@ use ringfort_base::limits::RUNTIME_BEAT;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
-/// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work: while the thread that
-/// last drove timers and sockets is stuck in a long poll, the idle threads keep sleeping, which would look like a
-/// deadlock. A task spawned from outside wakes one of them, which then drives the timers.
+/// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work:
+/// while the thread that last drove timers and sockets is stuck in a long poll, the idle threads
+/// keep sleeping, which would look like a deadlock. A task spawned from outside wakes one of them,
+/// which then drives the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let beat = move || {

@@ -1,7 +1,8 @@
-//! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It chooses again
-//! when another release takes over. It also runs the probation (the health checks after a new release's first start),
-//! so that a new release never validates itself, and it starts the previous release when the new one keeps crashing
-//! together with its supervisor. When the way back closes, the new release becomes the launcher ([`takeover`]).
+//! The launcher of `ringfort run` chooses the release: this program, or one that an update
+//! installed. It chooses again when another release takes over. It also runs the probation (the
+//! health checks after a new release's first start), so that a new release never validates itself,
+//! and it starts the previous release when the new one keeps crashing together with its supervisor.
+//! When the way back closes, the new release becomes the launcher ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -41,7 +42,8 @@ use child::Child;
 use output::StderrTail;
 use takeover::LauncherState;
 
-/// The environment variable with the launcher's pid. It is set for a supervisor that the launcher has started.
+/// The environment variable with the launcher's pid. It is set for a supervisor that the launcher
+/// has started.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How often the launcher checks whether a newer release that it runs has settled.
 const TAKEOVER_CHECK: Duration = Duration::from_secs(1);
@@ -61,7 +63,8 @@ struct Launcher {
     socket: PathBuf,
     log: String,
     arguments: Vec<OsString>,
-    /// Names the socket pair through which workers hand over the listeners. Every process started here inherits it.
+    /// Names the socket pair through which workers hand over the listeners. Every process started
+    /// here inherits it.
     listeners: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
@@ -72,10 +75,11 @@ struct Launcher {
     crash_history: Lives,
 }
 
-/// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which starts programs from
-/// there.
+/// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
+/// starts programs from there.
 pub fn check_owner(data: &Path) -> Result<(), Failure> {
-    // Create it now, so that nobody else can after the check. The worker reports other errors, with a crash report.
+    // Create it now, so that nobody else can after the check. The worker reports other errors, with
+    // a crash report.
     let checked = if data_dir::make(data).is_ok() {
         data_dir::claim(data)
     } else {
@@ -89,7 +93,8 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Runs one release after another, until one exits and is neither restarted nor replaced. Returns the exit status.
+/// Runs one release after another, until one exits and is neither restarted nor replaced. Returns
+/// the exit status.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
     takeover::remove_stale_record(&config.data());
 
@@ -192,8 +197,8 @@ impl Launcher {
             .filter(|release| self.failed_takeover.as_ref() != Some(release))
     }
 
-    /// Replaces this process by the launcher of `release`, which adopts the running supervisor. Returns only if that
-    /// fails.
+    /// Replaces this process by the launcher of `release`, which adopts the running supervisor.
+    /// Returns only if that fails.
     fn hand_over(&mut self, release: String, running: Option<(&Child, &StderrTail)>) {
         let execute = || -> io::Result<io::Error> {
             if running.is_none() {
@@ -228,7 +233,8 @@ impl Launcher {
         self.failed_takeover = Some(release);
     }
 
-    /// Chooses the release to start. A release on probation is chosen only if its start can be recorded on disk.
+    /// Chooses the release to start. A release on probation is chosen only if its start can be
+    /// recorded on disk.
     fn choose_release(&self) -> Choice {
         let mut slots = Slots::read(&self.data);
         let before = slots.clone();
@@ -284,14 +290,16 @@ impl Launcher {
             .args(&self.arguments)
             .envs(self.environment())
             .env(LAUNCHER_RELEASE, release::own());
-        // The new supervisor notifies systemd's watchdog. During the probation this process does so too.
+        // The new supervisor notifies systemd's watchdog. During the probation this process does so
+        // too.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");
         let output = StderrTail::capture(&mut command);
 
         let started = command.spawn();
-        // Close this process's writing end of the pipe, which the command holds, so that the reader can reach EOF.
+        // Close this process's writing end of the pipe, which the command holds, so that the reader
+        // can reach EOF.
         drop(command);
         match started {
             Ok(child) => {
@@ -342,7 +350,8 @@ impl Launcher {
                 signal = self.signals.next() => {
                     child.signal(signal);
                     if signal == Signal::TERM {
-                        // A requested stop is no failure, so this start does not count against the release.
+                        // A requested stop is no failure, so this start does not count against the
+                        // release.
                         if !is_probation_over {
                             let uncount_start = |trial: &mut Trial| trial.starts -= 1;
                             self.update_slots(|slots| slots.trial.iter_mut().for_each(uncount_start)).await;
@@ -371,8 +380,8 @@ impl Launcher {
         }
     }
 
-    /// Restarts a release that died with its supervisor. After a crash loop the previous release starts, if that is
-    /// allowed.
+    /// Restarts a release that died with its supervisor. After a crash loop the previous release
+    /// starts, if that is allowed.
     async fn handle_crash(
         &mut self,
         status: ExitStatus,
@@ -393,7 +402,8 @@ impl Launcher {
         Outcome::Next
     }
 
-    /// Records that the release has failed its probation or cannot be executed, so that another one starts next.
+    /// Records that the release has failed its probation or cannot be executed, so that another one
+    /// starts next.
     fn abandon_release(&self, reason: &str) -> Outcome {
         tracing::error!(
             reason,
@@ -407,8 +417,8 @@ impl Launcher {
         Outcome::Next
     }
 
-    /// Changes and persists the record of which release runs. Retries for a while, because space may be freed on a full
-    /// disk.
+    /// Changes and persists the record of which release runs. Retries for a while, because space
+    /// may be freed on a full disk.
     async fn update_slots(&self, change: impl Fn(&mut Slots)) {
         for _try in 0..SLOT_WRITE_TRIES {
             let mut slots = Slots::read(&self.data);

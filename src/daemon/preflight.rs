@@ -1,5 +1,6 @@
-//! The preflight check of an update: a new release reads the configuration and files of a running node without changing
-//! them. So the node never stops for a release that cannot read them, or that does not support its cluster.
+//! The preflight check of an update: a new release reads the configuration and files of a running
+//! node without changing them. So the node never stops for a release that cannot read them, or that
+//! does not support its cluster.
 
 use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;

@@ -1,6 +1,6 @@
-//! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates everything first. If
-//! anything is invalid, the old configuration stays in force. The node's own certificate is also checked without a
-//! reload, because addresses change and certificates expire.
+//! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates
+//! everything first. If anything is invalid, the old configuration stays in force. The node's own
+//! certificate is also checked without a reload, because addresses change and certificates expire.
 
 use std::time::Duration;
 
@@ -21,14 +21,15 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
 
-/// How often to check that the server certificate needs no renewal. The interval is short, so that a new DHCP address
-/// is soon covered.
+/// How often to check that the server certificate needs no renewal. The interval is short, so that
+/// a new DHCP address is soon covered.
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Changes the log filter.
 pub type SetLogFilter = Box<dyn Fn(&str) + Send + Sync>;
 
-/// The sole owner of the active configuration, and of the TLS certificate and log filter that follow it.
+/// The sole owner of the active configuration, and of the TLS certificate and log filter that
+/// follow it.
 pub struct Reloader {
     arguments: RunArguments,
     in_force: Config,
@@ -200,8 +201,8 @@ impl Reloader {
         })
     }
 
-    /// Renews a certificate that the node issued itself, if needed. The customer's certificate is read again only on
-    /// request.
+    /// Renews a certificate that the node issued itself, if needed. The customer's certificate is
+    /// read again only on request.
     fn renew_certificate(&mut self) -> Result<(), String> {
         if self
             .certificate
@@ -217,7 +218,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// The validated certificate for `config`. Configured files are checked even if no listener uses HTTPS.
+    /// The validated certificate for `config`. Configured files are checked even if no listener
+    /// uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
         let shared = config
             .with_cluster(&self.node.control.state().sections.settings)
@@ -256,8 +258,9 @@ impl Reloader {
         }
     }
 
-    /// The certificate to start with if the configured one fails. A full disk or a lost CA key must not stop a node
-    /// that has a valid certificate, and neither must an expired customer certificate.
+    /// The certificate to start with if the configured one fails. A full disk or a lost CA key must
+    /// not stop a node that has a valid certificate, and neither must an expired customer
+    /// certificate.
     fn fallback_certificate(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
         if let Some(files) =
             customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())?
@@ -329,7 +332,8 @@ impl Reloader {
     }
 }
 
-/// The files of the customer's certificate: those named in the configuration file, or else the uploaded ones.
+/// The files of the customer's certificate: those named in the configuration file, or else the
+/// uploaded ones.
 fn customer_cert_files(config: &Config) -> Result<Option<Files>, String> {
     let files = config.tls_files().map_err(|error| error.to_string())?;
     Ok(files

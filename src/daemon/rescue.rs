@@ -1,6 +1,6 @@
-//! The rescue console's process: the same binary with the same arguments, in place of a worker process that fails at
-//! every start. It listens where the worker would and does not open the store. It ends on a stop signal, or when an
-//! admin requests another start of the worker.
+//! The rescue console's process: the same binary with the same arguments, in place of a worker
+//! process that fails at every start. It listens where the worker would and does not open the
+//! store. It ends on a stop signal, or when an admin requests another start of the worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -36,7 +36,8 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 /// How long the exit waits for threads that are blocked on a disk.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Serves until a stop, or until another start of the worker process is requested. Returns the exit status.
+/// Serves until a stop, or until another start of the worker process is requested. Returns the exit
+/// status.
 pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
     let runtime = build_runtime().map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(config, logs, handover));
@@ -45,8 +46,8 @@ pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Fa
     served.map(Exit::code)
 }
 
-/// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is enough for a few
-/// browsers, and keeps the console working if the system allows no more threads.
+/// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is
+/// enough for a few browsers, and keeps the console working if the system allows no more threads.
 fn build_runtime() -> io::Result<Runtime> {
     // The runtime would panic if it could not get even one thread.
     thread::Builder::new()
@@ -118,7 +119,8 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
             () = &mut retry_requested => break AGAIN,
-            // The supervisor receives SIGHUP too, and starts a worker process with the current configuration.
+            // The supervisor receives SIGHUP too, and starts a worker process with the current
+            // configuration.
             _received = signals.hangup.recv() => {}
         }
     };

@@ -1,5 +1,5 @@
-//! Collects request rates, changes and bucket sizes from all nodes. It refreshes in the background while somebody
-//! watches, at most every few seconds for any number of viewers.
+//! Collects request rates, changes and bucket sizes from all nodes. It refreshes in the background
+//! while somebody watches, at most every few seconds for any number of viewers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +90,8 @@ impl Activities {
         }
     }
 
-    /// The activity as of a few seconds ago. The caller that triggers a refresh waits briefly for it.
+    /// The activity as of a few seconds ago. The caller that triggers a refresh waits briefly for
+    /// it.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
         let known = self.cache.lock().get(&range).cloned();
         let fresh = if range == Range::Fine {

@@ -1,5 +1,5 @@
-//! Drives `observe::alarm` and collects the alarms of all nodes. The checks run on each query, and every
-//! second from the event task.
+//! Drives `observe::alarm` and collects the alarms of all nodes. The checks run on each query, and
+//! every second from the event task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -61,11 +61,13 @@ mod rejections;
 mod roots;
 mod twins;
 
-/// How long clocks must differ before the alarm is raised. A clock that is being set is briefly wrong.
+/// How long clocks must differ before the alarm is raised. A clock that is being set is briefly
+/// wrong.
 const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
 /// A sync that takes longer raises an alarm while it is still running.
 const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
-/// A transfer without progress for this long is stuck. It is a hundred times what an empty partition takes.
+/// A transfer without progress for this long is stuck. It is a hundred times what an empty
+/// partition takes.
 const TRANSFER_STUCK: Duration = Duration::from_secs(60);
 /// Alarms in one response to another node: enough for every code on each of many machines.
 const RESPONSE_ALARMS_MAX: usize = 256;
@@ -90,7 +92,8 @@ pub struct ReportedAlarm {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarms")]
 pub struct AllAlarms {
-    /// The alarms in the order in which the nodes were queried. Each node lists its most important alarms first.
+    /// The alarms in the order in which the nodes were queried. Each node lists its most important
+    /// alarms first.
     pub alarms: Vec<ReportedAlarm>,
     /// The nodes that did not respond, with the reason.
     pub unanswered: BTreeMap<NodeId, String>,
@@ -174,19 +177,20 @@ impl Alarms {
         }
     }
 
-    /// The current alarms, including those that peers gossip about themselves. Causes precede their consequences, and
-    /// the worst come first.
+    /// The current alarms, including those that peers gossip about themselves. Causes precede their
+    /// consequences, and the worst come first.
     pub fn list(&self) -> Vec<Alarm> {
         self.merged(self.unmerged_alarms())
     }
 
-    /// Like [`Self::list`], but requests the details from the peers, so that alarms with different causes are not
-    /// merged.
+    /// Like [`Self::list`], but requests the details from the peers, so that alarms with different
+    /// causes are not merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
         self.merged(self.with_causes(self.unmerged_alarms()).await)
     }
 
-    /// Like [`Self::list`]. It asks the other machines only for alarms whose code does not say what they are about.
+    /// Like [`Self::list`]. It asks the other machines only for alarms whose code does not say what
+    /// they are about.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -739,8 +743,8 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Drops reports that a node vanished if that node has responded. The reporter has only lost its own link to the
-    /// node.
+    /// Drops reports that a node vanished if that node has responded. The reporter has only lost
+    /// its own link to the node.
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {

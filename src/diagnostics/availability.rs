@@ -1,5 +1,6 @@
-//! Drives `observe::availability`: checks each second whether all data can be read and written through this
-//! machine, keeps the record in `blackbox/availability.json`, and merges the records of all machines.
+//! Drives `observe::availability`: checks each second whether all data can be read and written
+//! through this machine, keeps the record in `blackbox/availability.json`, and merges the records
+//! of all machines.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,7 +34,8 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 const TICK: Duration = Duration::from_secs(1);
-/// A longer gap between two checks means that the process was frozen or asleep and observed nothing.
+/// A longer gap between two checks means that the process was frozen or asleep and observed
+/// nothing.
 const AWAY_MS: u64 = 5000;
 /// How often the record is saved. A machine that is killed loses at most this much of it.
 const SAVE_EVERY: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
-//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node sends new lines to
-//! its watchers: the next two nodes of the committed layout, preferring other zones. They store them under
-//! `blackbox/peers/NODE/LOG`. Sending resumes after the receiver's last line. New lines go out at once, and an idle
-//! machine still sends its figures.
+//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node
+//! sends new lines to its watchers: the next two nodes of the committed layout, preferring other
+//! zones. They store them under `blackbox/peers/NODE/LOG`. Sending resumes after the receiver's
+//! last line. New lines go out at once, and an idle machine still sends its figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -69,7 +69,8 @@ pub const DIR: &str = "blackbox";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// The logs that are sent. Each is a directory under `blackbox`, and all have the line head of the main log.
+/// The logs that are sent. Each is a directory under `blackbox`, and all have the line head of the
+/// main log.
 pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
@@ -87,7 +88,8 @@ struct Open {
 /// How much of a log a watcher has.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// The next position to read in the local log. `None` until the watcher has reported its last line.
+    /// The next position to read in the local log. `None` until the watcher has reported its last
+    /// line.
     position: Option<u64>,
     not_before: Option<Instant>,
 }
@@ -364,13 +366,14 @@ impl BlackBox {
 
 const READING: &str = "reading this node's logs";
 
-/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp is new: the sender's clock was set back.
+/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp is new: the sender's
+/// clock was set back.
 fn follows(stamp: u64, last: u64) -> bool {
     stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
 }
 
-/// The position at which to resume for a box that ends with `known`. Only positions order a log, because a wrong clock
-/// disturbs the stamps.
+/// The position at which to resume for a box that ends with `known`. Only positions order a log,
+/// because a wrong clock disturbs the stamps.
 fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     let Some(known) = known else { return Ok(0) };
     // Find that line, or the one before it if a power cut lost it.

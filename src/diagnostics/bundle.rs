@@ -1,6 +1,7 @@
-//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for people who cannot reach the site. Any
-//! machine can make it, and it also covers machines that are gone. Each part has its own deadline, and a failed part is
-//! reported without stopping the rest. Bundles are made and kept in memory, so that a full disk does not matter.
+//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for people who cannot
+//! reach the site. Any machine can make it, and it also covers machines that are gone. Each part
+//! has its own deadline, and a failed part is reported without stopping the rest. Bundles are made
+//! and kept in memory, so that a full disk does not matter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -112,7 +113,8 @@ pub struct BundleView {
     /// Only the vendor can read it.
     pub encrypted: bool,
     pub files: Vec<FileView>,
-    /// What the pseudonyms stand for. Only the maker and admins see this, and it is empty for others.
+    /// What the pseudonyms stand for. Only the maker and admins see this, and it is empty for
+    /// others.
     pub names: BTreeMap<String, String>,
 }
 
@@ -290,7 +292,8 @@ impl Bundles {
             .ok_or_else(missing)
     }
 
-    /// Makes a bundle, and records that in the audit log if possible. Fails if the bundle would contain a secret.
+    /// Makes a bundle, and records that in the audit log if possible. Fails if the bundle would
+    /// contain a secret.
     pub async fn make(
         self: &Arc<Self>,
         caller: &Caller,
@@ -669,7 +672,8 @@ fn pack(
     }
 }
 
-/// Drops the older half of the log lines, the least useful of the long parts. `None` if few lines are left.
+/// Drops the older half of the log lines, the least useful of the long parts. `None` if few lines
+/// are left.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
     let lines = log
@@ -681,7 +685,8 @@ fn halve_log(documents: &mut Documents) -> Option<()> {
     Some(())
 }
 
-/// In UTC, like every time in a bundle: ZIP names no time zone. None for a year that ZIP cannot hold.
+/// In UTC, like every time in a bundle: ZIP names no time zone. None for a year that ZIP cannot
+/// hold.
 fn zip_date(wall_ms: u64) -> Option<DateTime> {
     let text = time::rfc3339(wall_ms);
     let part = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();

@@ -1,4 +1,5 @@
-//! Lists every address that the machines may contact, for a firewall's rules and for a review, and tests the outgoing calls.
+//! Lists every address that the machines may contact, for a firewall's rules and for a review, and
+//! tests the outgoing calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -301,7 +302,8 @@ impl Contacts {
         servers.into_iter().map(describe).collect()
     }
 
-    /// Connects to each server once. A program on loopback may run on one machine only, so it is left out.
+    /// Connects to each server once. A program on loopback may run on one machine only, so it is
+    /// left out.
     pub(crate) async fn test(&self, settings: &Settings) -> Result<String, String> {
         if settings
             .config

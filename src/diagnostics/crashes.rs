@@ -1,5 +1,6 @@
-//! Handles crash reports on a running node. It reports the node's own panics, delivers reports that no peer has yet,
-//! and stores those of peers. Any node answers for the whole cluster. [`classify`] builds the reports.
+//! Handles crash reports on a running node. It reports the node's own panics, delivers reports that
+//! no peer has yet, and stores those of peers. Any node answers for the whole cluster. [`classify`]
+//! builds the reports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -129,7 +130,8 @@ impl CrashReports {
         Crashes::of(self.disk.dir())
     }
 
-    /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current, until the node stops.
+    /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current,
+    /// until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut moved = self.control.watch_index();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
@@ -305,7 +307,8 @@ impl CrashReports {
         });
         let mut kept = 0;
         match report.await {
-            // Earlier releases made reports without a node if the identity was gone. No peer accepts those.
+            // Earlier releases made reports without a node if the identity was gone. No peer
+            // accepts those.
             Ok(Some(report)) if report.node != self.cluster.who.node => kept = wanted,
             Ok(Some(report)) => {
                 let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
@@ -448,7 +451,8 @@ impl CrashReports {
             Ok(filter) => filter,
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
-        // Uses the permit for log searches, because it also reads the disk and occupies a core briefly.
+        // Uses the permit for log searches, because it also reads the disk and occupies a core
+        // briefly.
         let Ok(turn) = self.permits.enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };

@@ -1,5 +1,5 @@
-//! The doctor of a running node reads and checks everything stored, and names what is damaged. [`offline`] does that
-//! for a stopped node.
+//! The doctor of a running node reads and checks everything stored, and names what is damaged.
+//! [`offline`] does that for a stopped node.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

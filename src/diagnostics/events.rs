@@ -1,5 +1,5 @@
-//! Serves the event stream from the timeline's tail in memory. A restart empties that tail, and subscribers learn that
-//! they missed events. [`watcher`] produces the events.
+//! Serves the event stream from the timeline's tail in memory. A restart empties that tail, and
+//! subscribers learn that they missed events. [`watcher`] produces the events.
 
 use std::fmt;
 
@@ -59,7 +59,8 @@ pub struct EventView {
 /// The events after a given one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Following {
-    /// Whether events are missing, because they are no longer kept or the given id is from another node or run.
+    /// Whether events are missing, because they are no longer kept or the given id is from another
+    /// node or run.
     pub missed: bool,
     /// Oldest first.
     pub events: Vec<EventView>,

@@ -26,12 +26,13 @@ use ringfort_store::space;
 
 mod files;
 
-/// With at most this many requests between two disk checks, including probes and scrapes, the node is idle and frees
-/// the memory of an earlier burst.
+/// With at most this many requests between two disk checks, including probes and scrapes, the node
+/// is idle and frees the memory of an earlier burst.
 const RESTING_REQUESTS_MAX: u64 = 20;
 /// Disk checks after which an idle node frees memory again: half a minute.
 const RESTING_LOOKS: u64 = 60;
-/// The index writer may make no progress for this long before an alarm is raised: far above any compaction stall.
+/// The index writer may make no progress for this long before an alarm is raised: far above any
+/// compaction stall.
 const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
 /// At full speed about 30 MiB are written between two checks.
 const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -45,8 +46,8 @@ struct Rest {
 }
 
 impl Rest {
-    /// Whether to return memory to the system, given the total of answered requests. True when the node becomes idle
-    /// and then periodically, because work for other nodes takes memory too.
+    /// Whether to return memory to the system, given the total of answered requests. True when the
+    /// node becomes idle and then periodically, because work for other nodes takes memory too.
     fn is_due(&mut self, answered: u64) -> bool {
         let busy = answered.saturating_sub(self.seen) > RESTING_REQUESTS_MAX;
         (self.seen, self.quiet) = (answered, if busy { 0 } else { self.quiet + 1 });
@@ -185,12 +186,14 @@ impl DiskMonitor {
             drop(health);
             if room && !self.stopping.has_begun() {
                 if lacked_room {
-                    // The tables are intact and the journal has the rest. So the next start need not check them.
+                    // The tables are intact and the journal has the rest. So the next start need
+                    // not check them.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process starts anew"
                     );
-                    // Skip `last_words`: there is room, so the node would accept writes while it sends them.
+                    // Skip `last_words`: there is room, so the node would accept writes while it
+                    // sends them.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_check(&index, &failure.reason);
@@ -203,8 +206,8 @@ impl DiskMonitor {
     }
 }
 
-/// Exits, so that the next start checks every table. That changes nothing unless one is damaged, and the journal has all
-/// that the index lacks.
+/// Exits, so that the next start checks every table. That changes nothing unless one is damaged,
+/// and the journal has all that the index lacks.
 fn exit_for_check(index: &Path, reason: &str) {
     tracing::error!(
         reason,
@@ -213,6 +216,7 @@ fn exit_for_check(index: &Path, reason: &str) {
     if let Err(error) = directory::request_check(index, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");
     }
-    // The crash report gives the reason. `last_words` would only delay the restart that clients wait for.
+    // The crash report gives the reason. `last_words` would only delay the restart that clients
+    // wait for.
     exit::die(Exit::TryAgain);
 }

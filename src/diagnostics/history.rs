@@ -1,7 +1,8 @@
-//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The charts, the outcomes
-//! and the availability all use this type.
+//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The
+//! charts, the outcomes and the availability all use this type.
 //!
-//! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts a new history.
+//! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts
+//! a new history.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,8 +54,8 @@ impl<T: Stored> HistoryFile<T> {
         self.history.lock()
     }
 
-    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns false if the
-    /// previous save is still running.
+    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns
+    /// false if the previous save is still running.
     pub(crate) fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else {
             return false;

@@ -1,5 +1,6 @@
-//! Reports the internals of any node: process, threads, tasks and their load in the last minute, files, disk and
-//! configuration. A report reads `/proc`, so it runs on a blocking thread and at most once a second.
+//! Reports the internals of any node: process, threads, tasks and their load in the last minute,
+//! files, disk and configuration. A report reads `/proc`, so it runs on a blocking thread and at
+//! most once a second.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +33,8 @@ use ringfort_runtime::{Runtime, procfs, worker};
 
 /// The limit for a node's report. A few hundred tasks and configuration keys take 40 KiB.
 const INSIDE_BYTES_MAX: usize = 1024 * 1024;
-/// Files of each kind that a report examines. Beyond this the figure is too low, but the scan stays short.
+/// Files of each kind that a report examines. Beyond this the figure is too low, but the scan stays
+/// short.
 const INSIDE_FILES_MAX: usize = 20_000;
 
 /// The internal state of a node.
@@ -50,7 +52,8 @@ pub struct Inside {
     pub threads: Vec<ThreadView>,
     /// Busiest first.
     pub tasks: Vec<TaskView>,
-    /// The clients with the most value requests in the last minute. Empty if there were few requests in all.
+    /// The clients with the most value requests in the last minute. Empty if there were few
+    /// requests in all.
     #[serde(default)]
     pub askers: Vec<ClientView>,
     /// Its view of the other nodes.
@@ -105,8 +108,8 @@ pub struct ThreadView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskView {
     pub name: String,
-    /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and `blocking`: the task
-    /// just ends.
+    /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and
+    /// `blocking`: the task just ends.
     #[schemars(transform = schema::one_of(&["kept", "vital", "once", "blocking"]))]
     pub kind: String,
     pub running: u64,
@@ -206,7 +209,8 @@ impl Introspection {
         Ok(Arc::new(inside))
     }
 
-    /// Returns the cached report at once, and refreshes it in the background if it is old. For live pages.
+    /// Returns the cached report at once, and refreshes it in the background if it is old. For live
+    /// pages.
     pub fn inside_lately(
         self: &Arc<Self>,
         node: NodeId,
@@ -466,7 +470,8 @@ fn threads() -> Vec<ThreadView> {
 
 /// Name, state and processor milliseconds, from a thread's `stat`.
 fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
-    /// The kernel counts in hundredths of a second however it is built: `USER_HZ` is part of its interface.
+    /// The kernel counts in hundredths of a second however it is built: `USER_HZ` is part of its
+    /// interface.
     const TICK_MS: u64 = 10;
     let (front, rest) = stat.rsplit_once(')')?;
     let name = front.split_once('(')?.1.to_owned();

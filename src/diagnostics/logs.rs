@@ -1,6 +1,7 @@
-//! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds the writer
-//! thread, so logging never waits for the disk. Dropped lines are counted and reported.
-//! [`ringfort_observe::flood`] limits each call site. Operators can change the level of a target for a time.
+//! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds
+//! the writer thread, so logging never waits for the disk. Dropped lines are counted and reported.
+//! [`ringfort_observe::flood`] limits each call site. Operators can change the level of a target
+//! for a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -37,13 +38,14 @@ pub mod layer;
 pub mod merged;
 mod stderr;
 
-/// Bytes of one node's log: a million lines, which last months on an idle node and a day on one in trouble.
+/// Bytes of one node's log: a million lines, which last months on an idle node and a day on one in
+/// trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
 /// Queued lines: one second of several floods.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels are at most this
-/// late.
+/// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels
+/// are at most this late.
 const LOG_TICK: Duration = Duration::from_millis(500);
 /// How often the log is synced while lines arrive. A power cut loses at most this much.
 const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
@@ -52,9 +54,9 @@ const LOG_LEVELS_MAX: usize = 32;
 /// The longest time for a changed level: enough to wait overnight for a problem.
 const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Precedes every filter, so that a filter that names these crates wins. `h2` warns once per bad frame from a client,
-/// so anyone who can connect could fill the disk. `openraft` logs every step, and logs a silent node as an error.
-/// `control` reports what matters of that.
+/// Precedes every filter, so that a filter that names these crates wins. `h2` warns once per bad
+/// frame from a client, so anyone who can connect could fill the disk. `openraft` logs every step,
+/// and logs a silent node as an error. `control` reports what matters of that.
 const QUIET: &str = "h2=error,openraft=off";
 
 /// The target of the log's messages about itself.
@@ -200,9 +202,9 @@ pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
-/// The last stamp for a search without an end. It excludes lines written while a clock was ahead, unless the search
-/// begins there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it
-/// ended.
+/// The last stamp for a search without an end. It excludes lines written while a clock was ahead,
+/// unless the search begins there. `box_end` is the last stamp in the black box of another node,
+/// whose clock may have been ahead until it ended.
 pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_ms(
         WallTime::now()
@@ -331,8 +333,8 @@ impl Logs {
             });
     }
 
-    /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go to standard error
-    /// only.
+    /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go
+    /// to standard error only.
     pub fn keep(&self, dir: &Path, node: NodeId) -> io::Result<()> {
         let bounds = Bounds {
             segment_bytes: LOG_SEGMENT_BYTES,
@@ -447,8 +449,8 @@ impl Logs {
 
     fn show(&self, level: Level, words: &str) {
         let wall_ms = WallTime::now().as_millis();
-        // The crash buffer gives the supervisor the last lines, however this process ends and whether or not they
-        // reached the disk.
+        // The crash buffer gives the supervisor the last lines, however this process ends and
+        // whether or not they reached the disk.
         flight::note_line(show(wall_ms, level, words, Style::Plain).as_bytes());
         let shown = show(wall_ms, level, words, self.0.style);
         if !self.0.shown.lock().show(&shown) {
@@ -515,7 +517,8 @@ impl Filtering {
     }
 }
 
-/// The environment variable that tells a child that `pipe` leads to systemd's journal, if standard error does.
+/// The environment variable that tells a child that `pipe` leads to systemd's journal, if standard
+/// error does.
 pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe)
         .ok()
@@ -523,8 +526,8 @@ pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
 }
 
-/// Whether `file` is systemd's journal. The variable alone does not show that: processes whose output goes elsewhere
-/// inherit it.
+/// Whether `file` is systemd's journal. The variable alone does not show that: processes whose
+/// output goes elsewhere inherit it.
 fn is_journal(file: &impl AsFd) -> bool {
     let is = |stat: rustix::fs::Stat| {
         std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
@@ -599,7 +602,8 @@ impl Appender {
         }
     }
 
-    /// The next lines, the number dropped, and whether the log is closing. Waits at most [`LOG_TICK`].
+    /// The next lines, the number dropped, and whether the log is closing. Waits at most
+    /// [`LOG_TICK`].
     fn wait(&mut self) -> (Vec<Record>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
         let empty =
@@ -660,8 +664,8 @@ impl Appender {
         }
     }
 
-    /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to keep the log
-    /// ordered, and its original time as `said_at`.
+    /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to
+    /// keep the log ordered, and its original time as `said_at`.
     fn hear_supervisor(&mut self) {
         let said = supervisor_log::hear(self.heard);
         self.heard += said.len() as u64;

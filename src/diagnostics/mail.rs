@@ -1,5 +1,6 @@
-//! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may leave the site.
-//! Mails wait on disk until the relay accepts them. The first machine that is up writes for all.
+//! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may
+//! leave the site. Mails wait on disk until the relay accepts them. The first machine that is up
+//! writes for all.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -44,11 +45,14 @@ mod queue;
 pub(crate) mod relay;
 mod vendor;
 
-/// Bytes of a file in one mail. After base64 encoding this is below the 10 MB that most relays accept.
+/// Bytes of a file in one mail. After base64 encoding this is below the 10 MB that most relays
+/// accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
-/// The smallest part, whatever limit a relay announces. The largest bundle then has fewer than 1,000 parts.
+/// The smallest part, whatever limit a relay announces. The largest bundle then has fewer than
+/// 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
-/// A machine that takes over the writing mails the alarms younger than this. Its predecessor may have missed them.
+/// A machine that takes over the writing mails the alarms younger than this. Its predecessor may
+/// have missed them.
 const MAIL_HANDOVER: Duration = Duration::from_secs(120);
 
 const TICK: Duration = Duration::from_secs(10);
@@ -81,7 +85,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// The queued mails of bundles, each with its sender and the bundle's id, so that the history learns of a refusal.
+    /// The queued mails of bundles, each with its sender and the bundle's id, so that the history
+    /// learns of a refusal.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -126,8 +131,8 @@ impl Mailer {
             .map_err(NodeError::Unsuitable)
     }
 
-    /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With `only`, it sends just that
-    /// part.
+    /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With
+    /// `only`, it sends just that part.
     pub(crate) async fn mail_bundle(
         &self,
         caller: &Caller,
@@ -337,7 +342,8 @@ impl Mailer {
         let alarms = self.alarms.unmerged_alarms();
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
         if !self.cluster.works_for_cluster() {
-            // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
+            // Another machine writes. Recent alarms stay new here, in case it dies before it mails
+            // them.
             let old_ms = (WallTime::now() - MAIL_HANDOVER).as_millis();
             told.extend(
                 alarms
@@ -388,8 +394,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// Writes one mail for each cause of this machine's own crashes. A machine that does not come back raises an alarm
-    /// instead.
+    /// Writes one mail for each cause of this machine's own crashes. A machine that does not come
+    /// back raises an alarm instead.
     async fn mail_crashes(
         &self,
         options: &MailOptions,
@@ -506,8 +512,9 @@ fn findings(alarms: &[Alarm]) -> String {
     alarms.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-/// Bytes of a file that fit into one mail beside a text. Base64 turns 57 bytes into a line of 78. Servers behind the
-/// relay may accept less than it does, so a high limit does not enlarge the parts.
+/// Bytes of a file that fit into one mail beside a text. Base64 turns 57 bytes into a line of 78.
+/// Servers behind the relay may accept less than it does, so a high limit does not enlarge the
+/// parts.
 fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
     let fitting =
         |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);

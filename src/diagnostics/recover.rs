@@ -1,6 +1,7 @@
-//! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters is lost for good.
-//! It first asks all reachable nodes. It does nothing if one of them has a later log, or if a majority can still vote.
-//! Where two histories have diverged, it makes this node's the one that all follow.
+//! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters
+//! is lost for good. It first asks all reachable nodes. It does nothing if one of them has a later
+//! log, or if a majority can still vote. Where two histories have diverged, it makes this node's
+//! the one that all follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -42,7 +43,8 @@ use ringfort_store::{identity, memory};
 #[cfg(test)]
 mod tests;
 
-/// How long to try other nodes before the silent ones count as lost: several connection attempts on a slow link.
+/// How long to try other nodes before the silent ones count as lost: several connection attempts on
+/// a slow link.
 const RECOVERY_ASK: Duration = Duration::from_secs(3);
 /// The pause between two attempts.
 const RECOVERY_ASK_AGAIN: Duration = Duration::from_millis(200);
@@ -109,8 +111,8 @@ fn failed(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
-/// Examines the node in `data` and asks the other members. With `accept_loss`, the node then continues alone. An error
-/// means that nothing was changed.
+/// Examines the node in `data` and asks the other members. With `accept_loss`, the node then
+/// continues alone. An error means that nothing was changed.
 pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineError> {
     let dir = offline::hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
@@ -153,8 +155,8 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     }))
 }
 
-/// The new journal starts at its first group. Under the old number, a surviving peer would report that as a rollback,
-/// and the only voter would lose its vote.
+/// The new journal starts at its first group. Under the old number, a surviving peer would report
+/// that as a rollback, and the only voter would lose its vote.
 fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
     let (memory, _) = MemoryFile::open(&dir.sub("journal"))?;
     let renumbered = Own {

@@ -25,7 +25,8 @@ impl Reloads {
         }
     }
 
-    /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has changed.
+    /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has
+    /// changed.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
         let done = self.configuration.reload(Reload::All).await?;
         self.audit_reload(caller, &done).await?;

@@ -1,6 +1,6 @@
 //! The rescue process replaces a worker that fails at every start ([`crate::supervisor`]). It tells
-//! operators what happened and what to do. It opens no store, peer connection or control group. It reads the data
-//! directory and writes only its own log lines there.
+//! operators what happened and what to do. It opens no store, peer connection or control group. It
+//! reads the data directory and writes only its own log lines there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ const RESCUE_LOOKS_MAX: usize = 8;
 /// How often the console checks a full disk for free space.
 const RESCUE_ROOM_EVERY: Duration = Duration::from_secs(1);
 
-/// The environment variable that makes a process the rescue console. It holds the [`RescueHandover`].
+/// The environment variable that makes a process the rescue console. It holds the
+/// [`RescueHandover`].
 pub const RESCUE: &str = "RINGFORT_RESCUE";
 
 /// The exit status with which the console asks for a worker to be tried.
@@ -81,8 +82,8 @@ struct Inner {
 }
 
 impl Rescue {
-    /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the kernel has no entropy
-    /// yet.
+    /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the
+    /// kernel has no entropy yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
         let RescueOptions {
             data,
@@ -111,7 +112,8 @@ impl Rescue {
         })))
     }
 
-    /// Writes the log into the node's log directory. If that fails, lines go to standard error only.
+    /// Writes the log into the node's log directory. If that fails, lines go to standard error
+    /// only.
     pub fn keep_log(&self, logs: &Logs) {
         let dir = self.0.place.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
@@ -204,8 +206,9 @@ impl Rescue {
         self.examining().view()
     }
 
-    /// Ends this process, so that the supervisor tries a worker. Fails with [`NodeError::Unsuitable`] if another
-    /// process holds the directory, because no worker could take it.
+    /// Ends this process, so that the supervisor tries a worker. Fails with
+    /// [`NodeError::Unsuitable`] if another process holds the directory, because no worker could
+    /// take it.
     pub async fn start_again(&self) -> Result<(), NodeError> {
         let own = self.examining().stop();
         let busy = self.look("looking who has the directory", move |place| {
@@ -222,8 +225,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`] if the way back is
-    /// closed.
+    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`]
+    /// if the way back is closed.
     pub async fn go_back(&self) -> Result<(), NodeError> {
         let previous = self
             .look("choosing the previous release", |place| place.go_back())
@@ -237,7 +240,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Returns when a worker is to be tried: an operator asks for it, or a full disk has room again.
+    /// Returns when a worker is to be tried: an operator asks for it, or a full disk has room
+    /// again.
     pub async fn asked_again(&self) {
         tokio::select! {
             () = self.0.again.notified() => {}
@@ -275,7 +279,8 @@ impl Rescue {
         self.0.examining.lock()
     }
 
-    /// Runs a disk operation on a blocking thread with a timeout, because the disk may be what hangs.
+    /// Runs a disk operation on a blocking thread with a timeout, because the disk may be what
+    /// hangs.
     async fn look<T: Send + 'static>(
         &self,
         doing: &'static str,

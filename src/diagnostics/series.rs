@@ -1,6 +1,6 @@
-//! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a day and every hour
-//! for a month. Ring buffers of fixed size hold the differences. One task samples, so requests pay nothing. [`kept`]
-//! saves the longer series across restarts.
+//! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a
+//! day and every hour for a month. Ring buffers of fixed size hold the differences. One task
+//! samples, so requests pay nothing. [`kept`] saves the longer series across restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,12 +36,15 @@ const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
 const SAMPLES_COARSE: usize = 1440;
 /// Samples of one hour: a month, about 140 KiB.
 const SAMPLES_HOURLY: usize = 720;
-/// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most this much time.
+/// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most
+/// this much time.
 const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
 const SAMPLES_LAST_MINUTE: usize = 12;
-/// The shortest history that allows a disk forecast. With less, one preallocated segment would look like a trend.
+/// The shortest history that allows a disk forecast. With less, one preallocated segment would look
+/// like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
-/// How far back a disk forecast looks. The last hours predict the next hours better than yesterday does.
+/// How far back a disk forecast looks. The last hours predict the next hours better than yesterday
+/// does.
 const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
 /// How often the load of tasks and threads is sampled.
 const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -195,7 +198,8 @@ pub struct Series {
     fine: VecDeque<Sample>,
     coarse: VecDeque<Sample>,
     hourly: VecDeque<Sample>,
-    /// Added to the monotonic time of each sample, so that it continues from the node's earlier runs.
+    /// Added to the monotonic time of each sample, so that it continues from the node's earlier
+    /// runs.
     lived_ms: u64,
     /// Counters of the last minute, oldest first.
     recent: VecDeque<Counters>,
@@ -250,8 +254,8 @@ impl Series {
     /// The minutes of the newest hour, merged.
     fn last_hour(&self) -> Option<Sample> {
         let last = hour(self.coarse.back()?);
-        // Take only the last consecutive samples. If the clock has jumped, earlier samples of the same hour are in
-        // `hourly` already.
+        // Take only the last consecutive samples. If the clock has jumped, earlier samples of the
+        // same hour are in `hourly` already.
         let begin = self
             .coarse
             .iter()
@@ -534,7 +538,8 @@ impl Sampler {
             operations: self.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),
-            // Otherwise each default backup would look like growth of the data, and distort the forecast.
+            // Otherwise each default backup would look like growth of the data, and distort the
+            // forecast.
             disk_free: self
                 .disk
                 .space()

@@ -1,4 +1,5 @@
-//! Measures how evenly a bucket's keys spread over the partitions. One large prefix puts its keys on a few machines.
+//! Measures how evenly a bucket's keys spread over the partitions. One large prefix puts its keys
+//! on a few machines.
 
 use std::sync::Arc;
 

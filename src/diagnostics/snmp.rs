@@ -1,5 +1,6 @@
-//! Exposes the cluster in SNMP as a subagent (AgentX, RFC 2741) of the machine's own `snmpd`. Access, encryption and
-//! trap receivers therefore stay as the customer configured them. `installer/RINGFORT-MIB.txt` defines the objects.
+//! Exposes the cluster in SNMP as a subagent (AgentX, RFC 2741) of the machine's own `snmpd`.
+//! Access, encryption and trap receivers therefore stay as the customer configured them.
+//! `installer/RINGFORT-MIB.txt` defines the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -128,8 +129,8 @@ fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
     answers
 }
 
-/// Why `snmpd` is unreachable. This is separate from the agent, because the agent depends on the alarms and they read
-/// this.
+/// Why `snmpd` is unreachable. This is separate from the agent, because the agent depends on the
+/// alarms and they read this.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
 

@@ -70,7 +70,8 @@ pub struct ControlView {
     pub applied: u64,
     /// Rises when the control group is recovered from a survivor.
     pub generation: u64,
-    /// Milliseconds since contact with a leader that a majority supports. Null if there was none since the start.
+    /// Milliseconds since contact with a leader that a majority supports. Null if there was none
+    /// since the start.
     pub contact_ms: Option<u64>,
 }
 

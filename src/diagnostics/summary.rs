@@ -1,5 +1,6 @@
-//! The summary of a site, which it sends to its vendor's hub and puts into every bundle. It has only numbers, codes,
-//! versions and function names: no stored data, no message, and no name or address of a machine.
+//! The summary of a site, which it sends to its vendor's hub and puts into every bundle. It has
+//! only numbers, codes, versions and function names: no stored data, no message, and no name or
+//! address of a machine.
 //!
 //! Hubs and sites may be years apart, so a field is never removed and never changes its meaning.
 
@@ -117,7 +118,8 @@ pub struct AlarmSummary {
 pub struct CrashGroup {
     pub fingerprint: String,
     pub kind: Kind,
-    /// The app's version for the kind `app`, and otherwise the release. Null if an older release made the report.
+    /// The app's version for the kind `app`, and otherwise the release. Null if an older release
+    /// made the report.
     pub version: Option<String>,
     /// The failures in the reports that the site still has, with their repeats.
     pub count: u64,
@@ -355,7 +357,8 @@ impl Summaries {
                 .map(|view| view.crash),
         );
         for group in &mut groups {
-            // A report that has just been rotated out leaves its group without frames until the next summary.
+            // A report that has just been rotated out leaves its group without frames until the
+            // next summary.
             if let Ok(report) = self.crash_reports.report(group.id.as_str()).await {
                 group.frames = frames_of(&report);
             }

@@ -1,10 +1,10 @@
-//! The supervisor starts the worker from the same binary, forwards signals and restarts it after a failure. Both share
-//! a process group, and the worker dies with the supervisor. The supervisor uses no network or store, and a thread
-//! only to unwind stacks.
+//! The supervisor starts the worker from the same binary, forwards signals and restarts it after a
+//! failure. Both share a process group, and the worker dies with the supervisor. The supervisor
+//! uses no network or store, and a thread only to unwind stacks.
 //!
-//! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next worker starts (ADR 26).
-//! If every start fails, the previous release takes over while the way back is open. Otherwise a rescue console replaces
-//! the worker (see `rescue`).
+//! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next
+//! worker starts (ADR 26). If every start fails, the previous release takes over while the way back
+//! is open. Otherwise a rescue console replaces the worker (see `rescue`).
 
 use std::ffi::OsString;
 use std::io;
@@ -52,8 +52,8 @@ const FALL_BACK_REASON_BYTES: usize = 300;
 /// Concurrent crash senders. Each ends by itself after a timeout.
 const CRASH_SENDERS: usize = 8;
 
-/// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status. Workers get `environment`
-/// in addition to that of this process.
+/// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status.
+/// Workers get `environment` in addition to that of this process.
 pub async fn run(
     arguments: &[OsString],
     data: &Path,
@@ -75,8 +75,8 @@ pub async fn run(
     let _as_long_as_this_runs = Beat::begin();
     loop {
         let over = match supervisor.run_worker().await? {
-            // The previous release may be able to read what this one takes for damage. That is too little evidence to
-            // roll back the other machines.
+            // The previous release may be able to read what this one takes for damage. That is too
+            // little evidence to roll back the other machines.
             WorkerEnd::Over(code)
                 if code == Exit::BadData.code()
                     && fall_back(data, "could not read its data", supervisor.last_reason()) =>
@@ -187,8 +187,8 @@ impl Supervisor<'_> {
         asked_to_stop: bool,
         life: &WorkerEnd,
     ) {
-        // Report a refused start only for the first worker, because peers know the cause of an end that follows
-        // another. Do not report bad data: the identity may belong to another node.
+        // Report a refused start only for the first worker, because peers know the cause of an end
+        // that follows another. Do not report bad data: the identity may belong to another node.
         let is_first = self.left.is_none() && !watched.holds();
         let is_refused =
             is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
@@ -201,7 +201,8 @@ impl Supervisor<'_> {
         if is_refused {
             self.refused = Some(report.clone());
         }
-        // Retries from the rescue console that fail as before would push out the reports of the first failures.
+        // Retries from the rescue console that fail as before would push out the reports of the
+        // first failures.
         let known = self
             .left
             .take()
@@ -231,8 +232,8 @@ impl Supervisor<'_> {
             .map_or("no report could be made", |left| &left.end.reason)
     }
 
-    /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can start the other
-    /// release.
+    /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can
+    /// start the other release.
     fn has_fallen_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE).is_some()
             && Slots::read(self.data).has_left(release::own())
@@ -294,8 +295,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Sends a report to other nodes. If no process can be started, the next worker delivers it, provided that it is on
-    /// disk.
+    /// Sends a report to other nodes. If no process can be started, the next worker delivers it,
+    /// provided that it is on disk.
     fn start_crash_sender(&mut self, report: &Report) {
         if self.crash_senders.len() >= CRASH_SENDERS {
             return;
@@ -342,8 +343,8 @@ fn may_fall_back(data: &Path) -> bool {
         .lacks_room()
 }
 
-/// Makes the previous release the next one, if the way back is open. `what` says what the release did, and `last` why
-/// its last start ended.
+/// Makes the previous release the next one, if the way back is open. `what` says what the release
+/// did, and `last` why its last start ended.
 #[must_use]
 pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
     if !may_fall_back(data) {
@@ -441,7 +442,8 @@ impl Signals {
     }
 }
 
-/// Makes a child die with the process that started it. Call it first. Returns false if that process is already gone.
+/// Makes a child die with the process that started it. Call it first. Returns false if that process
+/// is already gone.
 pub fn die_with(starter: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let parent = rustix::process::getppid()

@@ -1,5 +1,6 @@
-//! Sends the audit and this machine's alarms to a syslog server. The audit is its own queue, so no request waits for the
-//! server. Every machine sends every entry, which needs no agreement and survives any loss of machines.
+//! Sends the audit and this machine's alarms to a syslog server. The audit is its own queue, so no
+//! request waits for the server. Every machine sends every entry, which needs no agreement and
+//! survives any loss of machines.
 
 mod transport;
 
@@ -32,15 +33,17 @@ use transport::{CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, Pace, WARNING};
 
 const TICK: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(4);
-/// The entries of one connection. After a failure they are fewer, so that a slow server makes progress too.
+/// The entries of one connection. After a failure they are fewer, so that a slow server makes
+/// progress too.
 const BATCH_ENTRIES: usize = 5000;
 const RETRY_ENTRIES: usize = 500;
 /// A server that dies may lose what it has read lately, so that is sent again.
 const REPEATED: Duration = Duration::from_secs(60);
 /// Messages about alarms that wait for the server. Later ones are made when there is room again.
 const WAITING_MAX: usize = 1000;
-/// `URL SEQ HASH` of the last entry that the server has read, and any `syslog_resend_from` that has had its effect.
-/// A second line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit is sent.
+/// `URL SEQ HASH` of the last entry that the server has read, and any `syslog_resend_from` that has
+/// had its effect. A second line has `SEQ HASH` for the chain of sessions. Without the file, the
+/// whole audit is sent.
 const CURSOR_FILE: &str = "identity/syslog";
 
 /// The last entries that were sent. The chain of access repeats entries of `all`.
@@ -127,7 +130,8 @@ impl Syslog {
         }
     }
 
-    /// Without a server it only waits for one. The alarms read this subsystem, so it gets them only here.
+    /// Without a server it only waits for one. The alarms read this subsystem, so it gets them only
+    /// here.
     pub async fn run(self: Arc<Self>, alarms: Arc<Alarms>) {
         let mut settings = self.configuration.watch();
         while let Ok(Some(server)) = settings
@@ -191,7 +195,8 @@ impl Syslog {
         )
     }
 
-    /// Returns when the settings name another server, after a last batch that tells this one who changed them.
+    /// Returns when the settings name another server, after a last batch that tells this one who
+    /// changed them.
     async fn keep_sending(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
         let mut sent = self.read_cursor(server).await.unwrap_or_default();
@@ -240,7 +245,8 @@ impl Syslog {
         self.configuration.now().syslog.as_ref() != Some(server)
     }
 
-    /// Sends what waits, and what follows while the connection is open. Returns the last entry that the server has now.
+    /// Sends what waits, and what follows while the connection is open. Returns the last entry that
+    /// the server has now.
     async fn send_batch(
         &self,
         server: &SyslogServer,

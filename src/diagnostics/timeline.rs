@@ -1,5 +1,6 @@
-//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest events stay in memory,
-//! and all but the transient kinds also go to disk. A full or slow disk loses entries and blocks nothing.
+//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest
+//! events stay in memory, and all but the transient kinds also go to disk. A full or slow disk
+//! loses entries and blocks nothing.
 
 pub mod files;
 pub(crate) mod suspects;
@@ -43,13 +44,15 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
 use ringfort_store::log_file::{Bounds, Writer};
 
-/// Bytes of the timeline on disk. At about 300 per entry, that is tens of thousands of entries: years of changes.
+/// Bytes of the timeline on disk. At about 300 per entry, that is tens of thousands of entries:
+/// years of changes.
 const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// Bytes of one segment. The oldest sixteenth is dropped at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Entries queued for the disk: more than a cluster produces during the longest disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
-/// How long a starting node waits for its supervisor to report how the previous run ended: a few supervisor ticks.
+/// How long a starting node waits for its supervisor to report how the previous run ended: a few
+/// supervisor ticks.
 const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 
 /// The timeline's directory within `blackbox`.
@@ -77,7 +80,8 @@ pub struct Filter {
     pub since_ms: u64,
     /// Wall milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about this node, and the cluster-wide entries that only this node has reported.
+    /// Selects the entries about this node, and the cluster-wide entries that only this node has
+    /// reported.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
@@ -239,8 +243,8 @@ pub struct Timeline {
     pub(crate) black_box: Arc<BlackBox>,
     pub(crate) send: mpsc::Sender<Record>,
     pub(crate) queue: Mutex<Option<mpsc::Receiver<Record>>>,
-    /// The latest events. They serve the event stream, and also timeline requests if the directory on disk is gone or
-    /// hidden.
+    /// The latest events. They serve the event stream, and also timeline requests if the directory
+    /// on disk is gone or hidden.
     pub(crate) recent: Mutex<RecentEvents>,
     /// Wakes the subscribers of the event stream.
     pub(crate) last_seq: watch::Sender<u64>,
@@ -308,7 +312,8 @@ impl Timeline {
         }
     }
 
-    /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they are counted as lost.
+    /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they
+    /// are counted as lost.
     pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.who.node;
         let start = self.start_number();
@@ -401,8 +406,8 @@ impl Timeline {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the newest entries in the
-    /// local copy of that node's timeline.
+    /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the
+    /// newest entries in the local copy of that node's timeline.
     pub async fn timeline_response(
         &self,
         of: Option<NodeId>,

@@ -1,5 +1,5 @@
-//! Counts requests by client in the HTTP middleware. The busiest clients appear in reports of overload and on the
-//! runtime page.
+//! Counts requests by client in the HTTP middleware. The busiest clients appear in reports of
+//! overload and on the runtime page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,7 +14,8 @@ use ringfort_runtime::caller::Caller;
 
 /// One request in this many is sampled. A client that overloads the node makes thousands.
 const SAMPLE_EVERY: u64 = 16;
-/// No clients are reported below this many requests in the window, because their shares would not be significant.
+/// No clients are reported below this many requests in the window, because their shares would not
+/// be significant.
 const REQUESTS_MIN: u64 = 1_000;
 const CLIENTS_SHOWN: usize = 5;
 /// An overload alarm names a client that makes at least this share of the requests.

@@ -1,5 +1,5 @@
-//! Keeps this machine's history of outcomes. On request, it merges the histories of all machines and searches them for
-//! lasting changes.
+//! Keeps this machine's history of outcomes. On request, it merges the histories of all machines
+//! and searches them for lasting changes.
 
 mod advice;
 mod evidence;
@@ -34,7 +34,8 @@ use ringfort_runtime::subsystem::Subsystems;
 /// Steps between two saves: five minutes, which a crash may lose.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// The lists of the slowest requests and busiest keys begin a new period after this many steps: half an hour.
+/// The lists of the slowest requests and busiest keys begin a new period after this many steps:
+/// half an hour.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
 /// The timeout for fetching a peer's history, which may have several megabytes.
@@ -67,8 +68,8 @@ impl Stored for History {
     }
 }
 
-/// Opens a history, and moves it to the present. Otherwise its last minute would pass for the current one until the
-/// first step.
+/// Opens a history, and moves it to the present. Otherwise its last minute would pass for the
+/// current one until the first step.
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
@@ -153,8 +154,8 @@ impl Trends {
         tokio::join!(self.history.save(), self.times.save());
     }
 
-    /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and higher numbers select
-    /// durations.
+    /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and
+    /// higher numbers select durations.
     pub fn part(&self, number: u8) -> History {
         match number.checked_sub(PARTS) {
             Some(number) => self.times.lock().part(number),

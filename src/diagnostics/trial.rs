@@ -78,7 +78,8 @@ impl Trials {
         }
     }
 
-    /// Tests the group with this name or key, and sorts the results by machine name. Fails if there is no such group.
+    /// Tests the group with this name or key, and sorts the results by machine name. Fails if there
+    /// is no such group.
     pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
         // The proxy is among the guards, but the calls test it.
         let name = if ["call_proxy", "call_direct"].contains(&name) {

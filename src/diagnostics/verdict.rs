@@ -1,5 +1,5 @@
-//! Decides whether the site works. What callers get comes first, and alarms second. The overview and `ringfort status`
-//! both show this verdict.
+//! Decides whether the site works. What callers get comes first, and alarms second. The overview
+//! and `ringfort status` both show this verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +25,11 @@ use ringfort_runtime::control::Control;
 mod tests;
 
 const MINUTE_S: u64 = 60;
-/// This many failures in the latest step decide the verdict before their cause is known, if they are a tenth of all
-/// requests.
+/// This many failures in the latest step decide the verdict before their cause is known, if they
+/// are a tenth of all requests.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
-/// This many in a minute are mentioned, if they are a hundredth of all requests and have not stopped.
+/// This many in a minute are mentioned, if they are a hundredth of all requests and have not
+/// stopped.
 const NOTABLE_FAILURES_MIN: f64 = 5.0;
 const NOTABLE_SHARE_MIN: f64 = 0.01;
 
@@ -47,9 +48,9 @@ pub enum State {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteVerdict")]
 pub struct Verdict {
-    /// `failing`: requests fail, every machine is drained, or an alarm is critical. `degraded`: requests are slow,
-    /// background work fails, or there is another alarm. `notice`: a few requests fail, traffic has changed or is
-    /// unknown, or a machine has crashed.
+    /// `failing`: requests fail, every machine is drained, or an alarm is critical. `degraded`:
+    /// requests are slow, background work fails, or there is another alarm. `notice`: a few
+    /// requests fail, traffic has changed or is unknown, or a machine has crashed.
     pub state: State,
     /// Its first sentence says whether requests succeed.
     pub text: String,
@@ -111,7 +112,8 @@ impl Verdicts {
         self.judge(snapshot.as_deref(), &alarms)
     }
 
-    /// Cheaper than [`Self::current`], because the state does not depend on what other machines' alarms are about.
+    /// Cheaper than [`Self::current`], because the state does not depend on what other machines'
+    /// alarms are about.
     pub async fn state(&self) -> State {
         self.judge(self.trends.snapshot().await.as_deref(), &self.alarms.list())
             .state
@@ -222,8 +224,9 @@ impl Evidence<'_> {
         }
     }
 
-    /// Counts lag behind alarms, and lack the requests that had no valid token or no connection. So they are believed
-    /// where they show failures, and otherwise only if nothing else speaks against them.
+    /// Counts lag behind alarms, and lack the requests that had no valid token or no connection. So
+    /// they are believed where they show failures, and otherwise only if nothing else speaks
+    /// against them.
     fn judge_requests(&self) -> Judgement {
         let has = |code| self.alarms.iter().any(|alarm| alarm.code == code);
         let unknown =
@@ -365,7 +368,8 @@ fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
         _ => Judgement::new(State::Ok, "No request was counted in the last minute."),
     };
 
-    // The handler may survive the failure of a server or a bucket, and then no job or timer is involved.
+    // The handler may survive the failure of a server or a bucket, and then no job or timer is
+    // involved.
     let is_of_background = worst.is_some_and(|it| {
         !(it.series.kind == SERVER || it.series.is_nested()) || !it.effects.is_empty()
     });

@@ -1,13 +1,14 @@
-//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript. After a long turn, the
-//! device's next turns wait for as long as that turn took, unless the process is otherwise idle. Other calls can finish
-//! during the pause, even if they wait for the store in between. Many short turns cause no pause, but are continued in
-//! the next round of the event loop.
+//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript.
+//! After a long turn, the device's next turns wait for as long as that turn took, unless the
+//! process is otherwise idle. Other calls can finish during the pause, even if they wait for the
+//! store in between. Many short turns cause no pause, but are continued in the next round of the
+//! event loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A turn of at least this CPU time pauses its sender. Shorter turns run in arrival order, which avoids copying their
-/// input.
+/// A turn of at least this CPU time pauses its sender. Shorter turns run in arrival order, which
+/// avoids copying their input.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU_MAX: Duration = Duration::from_millis(10);
@@ -28,8 +29,8 @@ pub(crate) struct Backlog<T> {
 
 struct PausedSender<T> {
     until: Duration,
-    /// Keyed by call number, then by arrival. The oldest call runs first, because otherwise all calls would time out
-    /// together.
+    /// Keyed by call number, then by arrival. The oldest call runs first, because otherwise all
+    /// calls would time out together.
     turns: BTreeMap<(u64, u64), T>,
 }
 
@@ -46,7 +47,8 @@ impl<T> Backlog<T> {
         self.round_cpu.clear();
     }
 
-    /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up [`ROUND_CPU_MAX`].
+    /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up
+    /// [`ROUND_CPU_MAX`].
     pub(crate) fn record_turn(
         &mut self,
         sender: u64,

@@ -1,6 +1,6 @@
-//! Tracks the open calls with their timers and nested requests (those that the app makes during a call). JavaScript
-//! runs in turns: one message or timer, and all promise jobs that follow. A turn's processor time counts for the call
-//! that caused it.
+//! Tracks the open calls with their timers and nested requests (those that the app makes during a
+//! call). JavaScript runs in turns: one message or timer, and all promise jobs that follow. A
+//! turn's processor time counts for the call that caused it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,24 +17,28 @@ use crate::wire::{
 };
 use crate::{sandbox, signals};
 
-/// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out itself.
+/// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out
+/// itself.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
-/// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a system call, so not
-/// every turn does it.
+/// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a
+/// system call, so not every turn does it.
 const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
-/// Once a turn has used this much CPU time, buffered responses are flushed so that it does not delay them.
+/// Once a turn has used this much CPU time, buffered responses are flushed so that it does not
+/// delay them.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
-/// A wait this long for the store or the CPU counts as a stall. A timeout after a stall is not blamed on the app.
+/// A wait this long for the store or the CPU counts as a stall. A timeout after a stall is not
+/// blamed on the app.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// The most log lines and unhandled errors that one call may send, so that a loop cannot flood the node.
+/// The most log lines and unhandled errors that one call may send, so that a loop cannot flood the
+/// node.
 const LOG_MESSAGES_MAX: u32 = 200;
 
 /// A value that JavaScript has thrown.
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status, if the exception comes from a nested request and is not this call's fault: a transient error,
-    /// or the failure of a method that it called.
+    /// The HTTP status, if the exception comes from a nested request and is not this call's fault:
+    /// a transient error, or the failure of a method that it called.
     pub(crate) excused_status: Option<u16>,
 }
 
@@ -47,7 +51,8 @@ pub(crate) struct Call {
     log_messages: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged: RefCell<Option<Exception>>,
-    /// The call was cancelled, or it or another call of its device exceeded a limit. None of its code may run again.
+    /// The call was cancelled, or it or another call of its device exceeded a limit. None of its
+    /// code may run again.
     is_stopped: Cell<bool>,
 }
 
@@ -55,7 +60,8 @@ pub(crate) struct Call {
 struct PendingRequest {
     call: Rc<Call>,
     sent: Duration,
-    /// The request goes to Ringfort itself, which usually replies at once, and not to an external server.
+    /// The request goes to Ringfort itself, which usually replies at once, and not to an external
+    /// server.
     is_internal: bool,
 }
 
@@ -67,11 +73,13 @@ pub(crate) struct Calls {
     pub(crate) overflowed: Rc<Cell<bool>>,
     open: BTreeMap<u64, Rc<Call>>,
     requests: BTreeMap<u64, PendingRequest>,
-    /// When the store was last slow or unavailable, or a turn was last queued for long behind other devices' calls.
+    /// When the store was last slow or unavailable, or a turn was last queued for long behind other
+    /// devices' calls.
     last_stall: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
-    /// Pending timers, keyed by the microsecond at which they are due. That key is also the timer's id.
+    /// Pending timers, keyed by the microsecond at which they are due. That key is also the timer's
+    /// id.
     timers: BTreeMap<u64, Rc<Call>>,
     current: Rc<Call>,
     turn_began: Duration,
@@ -121,7 +129,8 @@ impl Calls {
         }
     }
 
-    /// Registers a new call. A draining process hands the call back to the node instead, and returns `None`.
+    /// Registers a new call. A draining process hands the call back to the node instead, and
+    /// returns `None`.
     pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
             self.output.send(&ToNode::Returned { call: number });
@@ -168,7 +177,8 @@ impl Calls {
         self.exceeded_limit().is_some()
     }
 
-    /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the exception to report for it.
+    /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the
+    /// exception to report for it.
     fn exceeded_limit(&mut self) -> Option<&mut ThrownError> {
         if self.overflowed.take() {
             self.exceeded
@@ -177,8 +187,8 @@ impl Calls {
         self.exceeded.as_mut().map(|(_, thrown)| thrown)
     }
 
-    /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and the process starts
-    /// draining.
+    /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and
+    /// the process starts draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
         let began = std::mem::replace(&mut self.turn_began, read_clock(ClockId::ThreadCPUTime));
         self.current
@@ -197,7 +207,8 @@ impl Calls {
             });
             self.is_draining = true;
 
-            // Stop the device's other calls too, because each of them could stall the process again.
+            // Stop the device's other calls too, because each of them could stall the process
+            // again.
             let sender = self.current.sender;
             for (call, sibling) in self
                 .open
@@ -210,8 +221,8 @@ impl Calls {
         self.turn_began - began
     }
 
-    /// Returns whether the current turn has exceeded a limit. If so, the exception is only a symptom, and just its
-    /// stack is kept.
+    /// Returns whether the current turn has exceeded a limit. If so, the exception is only a
+    /// symptom, and just its stack is kept.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
         let Some(known) = self.exceeded_limit() else {
             return false;
@@ -268,8 +279,8 @@ impl Calls {
         });
     }
 
-    /// Informs the node if `call` fails during a turn that delivers a transient error to another call. The two calls
-    /// probably await the same promise.
+    /// Informs the node if `call` fails during a turn that delivers a transient error to another
+    /// call. The two calls probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call: u64) {
         if self.follows_error && call != self.current.number {
             self.output.send(&ToNode::SharesError {
@@ -320,8 +331,8 @@ impl Calls {
         }
     }
 
-    /// Sends a nested request. Returns false if the call has already ended, because the request would then escape its
-    /// device's limits.
+    /// Sends a nested request. Returns false if the call has already ended, because the request
+    /// would then escape its device's limits.
     pub(crate) fn send_request(
         &mut self,
         request: u64,
@@ -358,8 +369,8 @@ impl Calls {
         Some(&self.requests.get(&request)?.call)
     }
 
-    /// The senders of the calls that wait for Ringfort, and so will soon run again. Other calls wait for an external
-    /// server or a timer.
+    /// The senders of the calls that wait for Ringfort, and so will soon run again. Other calls
+    /// wait for an external server or a timer.
     pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
         self.requests
             .values()
@@ -374,8 +385,8 @@ impl Calls {
         }
     }
 
-    /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504 reply counts as a
-    /// stall.
+    /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504
+    /// reply counts as a stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
         let PendingRequest { call, sent, .. } = self.requests.remove(&request)?;
         let now = read_clock(ClockId::Monotonic);
@@ -386,8 +397,8 @@ impl Calls {
         Some(call)
     }
 
-    /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout; such a timer never
-    /// fires.
+    /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout;
+    /// such a timer never fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
         let now = read_clock(ClockId::Monotonic);
         if after >= self.time_limit() {
@@ -398,8 +409,8 @@ impl Calls {
         let id =
             (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
 
-        // A promise chain that calls share, such as a lock, can outlive the call that started it. After that call's
-        // deadline, the oldest open call owns the timer.
+        // A promise chain that calls share, such as a lock, can outlive the call that started it.
+        // After that call's deadline, the oldest open call owns the timer.
         let new_owner = if self.current.deadline <= now {
             self.open.values().next()
         } else {

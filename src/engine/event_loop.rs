@@ -1,5 +1,5 @@
-//! Loads the prelude (the built-in JavaScript runtime) and the app, and passes messages and timers to
-//! `prelude/host.js`.
+//! Loads the prelude (the built-in JavaScript runtime) and the app, and passes messages and timers
+//! to `prelude/host.js`.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,7 +17,8 @@ use crate::heap::{GcTrigger, Heap};
 use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
-/// The JavaScript modules that are loaded before the app. Each module is listed after the modules that it imports.
+/// The JavaScript modules that are loaded before the app. Each module is listed after the modules
+/// that it imports.
 pub const PRELUDE: [(&str, &str); 31] = [
     ("native.js", include_str!("prelude/native.js")),
     ("builtins.js", include_str!("prelude/builtins.js")),
@@ -54,8 +55,8 @@ pub const PRELUDE: [(&str, &str); 31] = [
 
 /// The name of the global function through which QuickJS reports promise rejections to the prelude.
 const ON_REJECTION: &str = "__ringfortRejection";
-/// The process counts as idle if the node sends nothing for this long. A deferred turn can then run early without
-/// delaying other calls.
+/// The process counts as idle if the node sends nothing for this long. A deferred turn can then run
+/// early without delaying other calls.
 const IDLE_AFTER: Duration = Duration::from_millis(1);
 
 /// A turn that is deferred in favour of other devices.
@@ -214,13 +215,14 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Moves the turn to the backlog if its sender is paused. Returns false if the turn may run now.
+    /// Moves the turn to the backlog if its sender is paused. Returns false if the turn may run
+    /// now.
     fn defer(&self, origin: Option<Origin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
         origin.is_some_and(|origin| self.backlog.borrow_mut().defer(origin, || (now(), turn())))
     }
 
-    /// Runs the deferred turns that are due. An idle process ends the next pause early. Each sender gets at most one
-    /// long turn.
+    /// Runs the deferred turns that are due. An idle process ends the next pause early. Each sender
+    /// gets at most one long turn.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let began = now();
         if is_idle {
@@ -341,8 +343,8 @@ impl<'js> EventLoop<'js> {
         self.host.get(name)
     }
 
-    /// Passes a body to JavaScript as a string if it is valid UTF-8. Most bodies are text, so this saves a second
-    /// conversion.
+    /// Passes a body to JavaScript as a string if it is valid UTF-8. Most bodies are text, so this
+    /// saves a second conversion.
     fn body_to_js(&self, bytes: &[u8]) -> Result<Value<'js>> {
         match std::str::from_utf8(bytes) {
             Ok(text) => text.into_js(&self.ctx),
@@ -373,7 +375,8 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu = self.calls.borrow_mut().end_turn();
-        // If the call exceeded a limit, the device's other calls are refused anyway, so it needs no pause.
+        // If the call exceeded a limit, the device's other calls are refused anyway, so it needs no
+        // pause.
         if let Some(sender) = call.sender
             && !call.is_stopped()
         {

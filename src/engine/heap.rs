@@ -1,5 +1,6 @@
-//! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into QuickJS. The built-in
-//! limit of QuickJS is not used, because the app can catch its error and it leaves no memory for a stack trace.
+//! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into
+//! QuickJS. The built-in limit of QuickJS is not used, because the app can catch its error and it
+//! leaves no memory for a stack trace.
 #![expect(
     unsafe_code,
     reason = "rquickjs has no safe API for its allocator, array bytes and two setters"
@@ -28,8 +29,8 @@ pub(crate) struct Heap {
     overflowed: Rc<Cell<bool>>,
 }
 
-/// Lets the allocator trigger a garbage collection. By itself QuickJS waits for 1.5 times the live size, which may
-/// exceed the limit.
+/// Lets the allocator trigger a garbage collection. By itself QuickJS waits for 1.5 times the live
+/// size, which may exceed the limit.
 #[derive(Clone, Default)]
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
@@ -61,8 +62,9 @@ impl Heap {
         }
     }
 
-    /// Accounts for a block that changes from `old` to `new` bytes, and allocates it unless the headroom is used up.
-    /// `allocate` must return null, or a block of [`RustAllocator`] that replaces one of `old` bytes.
+    /// Accounts for a block that changes from `old` to `new` bytes, and allocates it unless the
+    /// headroom is used up. `allocate` must return null, or a block of [`RustAllocator`] that
+    /// replaces one of `old` bytes.
     fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
         let wanted = (self.bytes - old).saturating_add(new);
         self.floor_bytes = self.floor_bytes.min(self.bytes);
@@ -90,7 +92,8 @@ impl Heap {
     }
 }
 
-// SAFETY: each method returns null, or passes its arguments to `RustAllocator` and returns its result.
+// SAFETY: each method returns null, or passes its arguments to `RustAllocator` and returns its
+// result.
 unsafe impl Allocator for Heap {
     fn alloc(&mut self, size: usize) -> *mut u8 {
         self.resize(0, size, || RustAllocator.alloc(size))

@@ -1,6 +1,6 @@
-//! The engine runs an app's JavaScript in a sandboxed child process, which holds no state and may die at any moment.
-//! Its standard input is a socket to its node, and [`wire`] defines the messages. The node treats them as untrusted
-//! input.
+//! The engine runs an app's JavaScript in a sandboxed child process, which holds no state and may
+//! die at any moment. Its standard input is a socket to its node, and [`wire`] defines the
+//! messages. The node treats them as untrusted input.
 
 use std::io;
 
@@ -19,9 +19,11 @@ pub use event_loop::PRELUDE;
 /// The only argument of an engine process.
 pub const COMMAND: &str = "engine";
 
-/// Serves until the node closes the socket. It must be the first and only thing that the process does.
+/// Serves until the node closes the socket. It must be the first and only thing that the process
+/// does.
 pub fn run() -> io::Result<()> {
-    // The first read of a clock locates the vDSO, which the sandbox would prevent. Each read would be a system call.
+    // The first read of a clock locates the vDSO, which the sandbox would prevent. Each read would
+    // be a system call.
     calls::now();
 
     if let Err(error) = sandbox::enter() {

@@ -40,7 +40,8 @@ impl Output {
     }
 }
 
-/// Appends the bytes that arrive before the timeout, if any. Returns false once the node has closed the socket.
+/// Appends the bytes that arrive before the timeout, if any. Returns false once the node has closed
+/// the socket.
 pub(crate) fn receive(input: &mut Vec<u8>, timeout: Option<Duration>) -> io::Result<bool> {
     let socket = io::stdin();
     if let Some(timeout) = timeout.and_then(|timeout| Timespec::try_from(timeout).ok())

@@ -1,5 +1,5 @@
-//! The native functions that the prelude calls; `prelude/globals.d.ts` describes them. They must not run JavaScript
-//! while they borrow [`Calls`], because a nested borrow would panic.
+//! The native functions that the prelude calls; `prelude/globals.d.ts` describes them. They must
+//! not run JavaScript while they borrow [`Calls`], because a nested borrow would panic.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -86,8 +86,8 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
 
     let status = member(value, "status").filter(|_| thrown.class == "RingfortError");
     let status = status.and_then(|status| status.as_int()?.try_into().ok());
-    // `method_failed` is not blamed on this call either, because the method's own process has already reported that
-    // failure.
+    // `method_failed` is not blamed on this call either, because the method's own process has
+    // already reported that failure.
     let is_excused = |status: &u16| {
         [429, 503, 504, 507].contains(status) || text_of(member(value, "code")) == "method_failed"
     };
@@ -108,8 +108,8 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
     }
 }
 
-/// Describes a value that is no error. The cost must not grow with its size, or it would hide the app's failure behind
-/// an exceeded limit.
+/// Describes a value that is no error. The cost must not grow with its size, or it would hide the
+/// app's failure behind an exceeded limit.
 fn describe_value(value: &Value<'_>) -> String {
     const MEMBERS_MAX: usize = 8;
 
@@ -194,8 +194,8 @@ fn text_of(value: Option<Value<'_>>) -> String {
         .unwrap_or_default()
 }
 
-/// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the length of a request's
-/// method and path.
+/// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the
+/// length of a request's method and path.
 fn checked_content<'c>(
     ctx: &Ctx<'_>,
     line_bytes: usize,

@@ -16,8 +16,8 @@ use seccompiler::{
 
 use crate::signals;
 
-/// Descriptors below this number are closed. The node's worker process inherits a few that stay open across `exec`, all
-/// with low numbers.
+/// Descriptors below this number are closed. The node's worker process inherits a few that stay
+/// open across `exec`, all with low numbers.
 const INHERITED_FD_MAX: i32 = 256;
 
 /// The system calls that are allowed with any arguments.
@@ -52,17 +52,19 @@ pub(crate) fn enter() -> io::Result<()> {
         filter: program.as_ptr().cast_mut().cast(),
     };
 
-    // SAFETY: the process has one thread and owns no descriptor yet. The kernel only reads the filter, whose
-    // instructions have the layout of `sock_filter`.
+    // SAFETY: the process has one thread and owns no descriptor yet. The kernel only reads the
+    // filter, whose instructions have the layout of `sock_filter`.
     let is_installed = unsafe {
         for descriptor in 3..INHERITED_FD_MAX {
             libc::close(descriptor);
         }
-        // These signals go to every process of the service, but the node still needs its engine for the last requests.
+        // These signals go to every process of the service, but the node still needs its engine for
+        // the last requests.
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
             libc::signal(signal, libc::SIG_IGN);
         }
-        // Use `prctl`, because the systemd unit forbids the `seccomp` system call that `seccompiler` would use.
+        // Use `prctl`, because the systemd unit forbids the `seccomp` system call that
+        // `seccompiler` would use.
         libc::prctl(
             libc::PR_SET_NO_NEW_PRIVS,
             1_usize,
@@ -120,8 +122,8 @@ fn filter() -> Result<BpfProgram, BackendError> {
     .try_into()
 }
 
-/// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again resets the
-/// watchdog. Nothing else stops a built-in function that ignores the interrupt.
+/// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again
+/// resets the watchdog. Nothing else stops a built-in function that ignores the interrupt.
 pub(crate) fn arm_cpu_watchdog(time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval {
@@ -133,8 +135,8 @@ pub(crate) fn arm_cpu_watchdog(time: Duration) {
             tv_usec: time.subsec_micros().into(),
         },
     };
-    // SAFETY: the kernel reads `timer`, and writes nothing through a null pointer. After a failure the node's own
-    // deadline still ends the process.
+    // SAFETY: the kernel reads `timer`, and writes nothing through a null pointer. After a failure
+    // the node's own deadline still ends the process.
     unsafe {
         libc::syscall(
             libc::SYS_setitimer,

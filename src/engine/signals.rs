@@ -1,5 +1,6 @@
-//! The handler of fatal signals and of the CPU watchdog (ADR 49). It sends the node a copy of the native stack, and
-//! exits. A signal may arrive inside the allocator, so the handler neither allocates nor locks.
+//! The handler of fatal signals and of the CPU watchdog (ADR 49). It sends the node a copy of the
+//! native stack, and exits. A signal may arrive inside the allocator, so the handler neither
+//! allocates nor locks.
 #![expect(unsafe_code, reason = "signal handlers have no safe interface")]
 
 use std::ffi::{c_int, c_void};
@@ -27,18 +28,20 @@ static EMPTY_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// The number of the call whose JavaScript is running.
 pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
 
-/// Set while the socket may hold part of a frame. The node would read the handler's bytes as the rest of that frame,
-/// which may be the body of a response.
+/// Set while the socket may hold part of a frame. The node would read the handler's bytes as the
+/// rest of that frame, which may be the body of a response.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {
     // SAFETY: all zeroes are a valid `sigaction`.
     let mut action: libc::sigaction = unsafe { mem::zeroed() };
     action.sa_sigaction = report_and_exit as *const () as usize;
-    // The standard library has set up an alternate stack, so the handler also runs after a stack overflow.
+    // The standard library has set up an alternate stack, so the handler also runs after a stack
+    // overflow.
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
 
-    // SAFETY: the set is valid for writes. The handler is async-signal-safe, and has the signature of `SA_SIGINFO`.
+    // SAFETY: the set is valid for writes. The handler is async-signal-safe, and has the signature
+    // of `SA_SIGINFO`.
     let is_installed = unsafe {
         libc::sigfillset(&raw mut action.sa_mask) == 0
             && HANDLED_SIGNALS
@@ -64,7 +67,8 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // The sandbox lets this process send no signal, so any that the kernel did not raise is from outside.
+        // The sandbox lets this process send no signal, so any that the kernel did not raise is
+        // from outside.
         send_snapshot(&Snapshot {
             signal,
             is_external: code <= 0,
@@ -78,7 +82,8 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
         }
     }
 
-    // SAFETY: the call is async-signal-safe. The status is the one that a shell gives for this signal.
+    // SAFETY: the call is async-signal-safe. The status is the one that a shell gives for this
+    // signal.
     unsafe { libc::_exit(128 + signal) }
 }
 
@@ -89,7 +94,8 @@ fn send_snapshot(snapshot: &Snapshot) {
     };
     write(head.as_ptr().cast(), head.len());
 
-    // Pages beyond the end of the stack are unreadable, and so are the first ones after an overflow.
+    // Pages beyond the end of the stack are unreadable, and so are the first ones after an
+    // overflow.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
         if !write(
             snapshot.start.wrapping_add(offset) as *const c_void,

@@ -1,5 +1,5 @@
-//! The messages between a node and its engine, and the limits that both enforce. Both run the same binary, so the
-//! format has no version.
+//! The messages between a node and its engine, and the limits that both enforce. Both run the same
+//! binary, so the format has no version.
 //!
 //! ```text
 //! frame = length u32, little-endian · the message in postcard
@@ -10,23 +10,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU time limit of one call. A limit this low on wall time would blame the app for a busy machine.
+/// The CPU time limit of one call. A limit this low on wall time would blame the app for a busy
+/// machine.
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The CPU time limit of a job between two awaits. The node enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
-/// The body size limit of the app's responses, and of nested requests (those that the app makes) and their replies. The
-/// largest stored value fits, even in base64.
+/// The body size limit of the app's responses, and of nested requests (those that the app makes)
+/// and their replies. The largest stored value fits, even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The most nested requests in flight to the store, to stored objects, to each external server and as lookups in the
-/// cache, in that order. Further requests wait in the app's heap. The limits are separate, so that a slow server or
-/// computation cannot block access to the store.
+/// The most nested requests in flight to the store, to stored objects, to each external server and
+/// as lookups in the cache, in that order. Further requests wait in the app's heap. The limits are
+/// separate, so that a slow server or computation cannot block access to the store.
 pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
@@ -39,7 +40,8 @@ pub const SNAPSHOT_STACK_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Content<'m> {
-    /// Alternating names and values, each followed by a line feed. Each character stands for one byte (Latin-1).
+    /// Alternating names and values, each followed by a line feed. Each character stands for one
+    /// byte (Latin-1).
     pub headers: &'m str,
     #[serde(serialize_with = "serialize_as_bytes")]
     pub body: &'m [u8],
@@ -57,15 +59,16 @@ pub enum ToEngine<'m> {
         code: &'m str,
         about: &'m str,
     },
-    /// An HTTP request for the app's `fetch` handler. Call numbers increase. `device` is the caller's fleet and id, and
-    /// `sender` is a number that identifies that device.
+    /// An HTTP request for the app's `fetch` handler. Call numbers increase. `device` is the
+    /// caller's fleet and id, and `sender` is a number that identifies that device.
     Fetch {
         call: u64,
         sender: Option<u64>,
         method: &'m str,
         url: &'m str,
         device: Option<(&'m str, &'m str)>,
-        /// For a device, its token's claims in base64url. For a user or a visitor, JSON. Otherwise empty.
+        /// For a device, its token's claims in base64url. For a user or a visitor, JSON. Otherwise
+        /// empty.
         identity: &'m str,
         content: Content<'m>,
     },
@@ -101,23 +104,27 @@ pub enum ToNode<'m> {
         status: u16,
         content: Content<'m>,
     },
-    /// Ends a call, unless the cause is [`Cause::Status500`]. A timer can still fail after its call has ended.
+    /// Ends a call, unless the cause is [`Cause::Status500`]. A timer can still fail after its call
+    /// has ended.
     Failed {
         call: u64,
         cause: Cause,
         thrown: ThrownError,
     },
-    /// The call ended through no fault of the app, typically because it did not catch a transient error of the store.
+    /// The call ended through no fault of the app, typically because it did not catch a transient
+    /// error of the store.
     Refused {
         call: u64,
         status: u16,
     },
-    /// The call is handed back unstarted, because the process has exceeded a limit or the call has waited too long.
+    /// The call is handed back unstarted, because the process has exceeded a limit or the call has
+    /// waited too long.
     Returned {
         call: u64,
     },
     Pong,
-    /// `call` is about to fail as a direct result of an error that the call `of` received. The two may share a promise.
+    /// `call` is about to fail as a direct result of an error that the call `of` received. The two
+    /// may share a promise.
     SharesError {
         call: u64,
         of: u64,
@@ -146,7 +153,8 @@ pub enum ToNode<'m> {
         call: u64,
         name: &'m str,
     },
-    /// Sent just before a signal ends the process, and before [`Self::Stuck`]. The stack may hold device data.
+    /// Sent just before a signal ends the process, and before [`Self::Stuck`]. The stack may hold
+    /// device data.
     Snapshot {
         snapshot: Snapshot,
         stack: &'m [u8],
@@ -168,7 +176,8 @@ pub struct Snapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     Threw,
-    /// The handler returned status 500, as frameworks do for an exception. The response follows in its own message.
+    /// The handler returned status 500, as frameworks do for an exception. The response follows in
+    /// its own message.
     Status500,
     /// A timer or a promise that nobody awaits has failed. The call goes on.
     Unhandled,
@@ -183,7 +192,8 @@ pub struct ThrownError {
     pub class: String,
     pub message: String,
     pub stack: String,
-    /// The chain of its `cause`, and the `errors` of an `AggregateError`. These have no causes of their own.
+    /// The chain of its `cause`, and the `errors` of an `AggregateError`. These have no causes of
+    /// their own.
     pub causes: Vec<ThrownError>,
     /// The name of the method or job export that threw. Only the node sets it.
     #[serde(skip)]
@@ -203,7 +213,8 @@ pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
         .for_each(|(byte, value)| *byte = value);
 }
 
-/// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not allocate.
+/// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not
+/// allocate.
 pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     let mut frame = [0; 16];
     frame[0] = 12;
@@ -211,8 +222,8 @@ pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     frame
 }
 
-/// Encodes the frame of [`ToNode::Snapshot`] up to its [`SNAPSHOT_STACK_BYTES`] of stack. A signal handler calls this,
-/// so it must not allocate.
+/// Encodes the frame of [`ToNode::Snapshot`] up to its [`SNAPSHOT_STACK_BYTES`] of stack. A signal
+/// handler calls this, so it must not allocate.
 pub(crate) fn snapshot_frame_head<'b>(
     snapshot: &Snapshot,
     buffer: &'b mut [u8],
@@ -262,7 +273,8 @@ pub fn read<'m, M: Deserialize<'m>>(
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
+/// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character
+/// boundary.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
     text.split_at(text.floor_char_boundary(bytes_max)).0
 }

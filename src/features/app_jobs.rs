@@ -1,4 +1,5 @@
-//! The interface through which tasks and sinks run the app's code. The `apps` crate, one layer above, implements it.
+//! The interface through which tasks and sinks run the app's code. The `apps` crate, one layer
+//! above, implements it.
 
 use futures_util::future::BoxFuture;
 
@@ -10,11 +11,13 @@ pub struct Job<'j> {
     pub export: &'j str,
     /// JSON: the run of a task, or the events of a sink.
     pub input: String,
-    /// A task's lease, or `None` for a sink. The job's nested requests are served only while the lease is valid.
+    /// A task's lease, or `None` for a sink. The job's nested requests are served only while the
+    /// lease is valid.
     pub lease: Option<LeaseWatch>,
 }
 
-/// Why a job gave no result. The messages are static, so that no app output reaches run histories or alarms.
+/// Why a job gave no result. The messages are static, so that no app output reaches run histories
+/// or alarms.
 #[derive(Debug)]
 pub enum JobError {
     NotBegun(&'static str),
@@ -23,7 +26,7 @@ pub enum JobError {
 }
 
 pub trait AppJobs: Send + Sync {
-    /// Calls the app's exported function, and returns its result: a task's status message, or a sink consumer's
-    /// response. Dropping the future cancels the call.
+    /// Calls the app's exported function, and returns its result: a task's status message, or a
+    /// sink consumer's response. Dropping the future cancels the call.
     fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>>;
 }

@@ -1,6 +1,7 @@
-//! The cache serves results while their sources are unchanged, and issues one ticket at a time for a missing result.
-//! Sources are the keys from which a result is computed. A ticket is the signed permission to store that result.
-//! [`ringfort_proto::cache`] has the rules, `leases` makes the other callers wait, and `drops` invalidates tickets.
+//! The cache serves results while their sources are unchanged, and issues one ticket at a time for
+//! a missing result. Sources are the keys from which a result is computed. A ticket is the signed
+//! permission to store that result. [`ringfort_proto::cache`] has the rules, `leases` makes the
+//! other callers wait, and `drops` invalidates tickets.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -40,7 +41,8 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     keys: Keys,
     leases: Mutex<Leases>,
-    /// Signals that the lease of a computation was released. Several computations may share one signal.
+    /// Signals that the lease of a computation was released. Several computations may share one
+    /// signal.
     released: [Notify; 32],
     lines: Mutex<BTreeMap<Job, Arc<leases::Line>>>,
     hits: AtomicU64,
@@ -67,8 +69,8 @@ impl CacheQuery {
     }
 }
 
-/// The state of the sources and the result's latest drop (explicit invalidation) when a computation began. The result
-/// is stored only if the sources are unchanged and it was not dropped again.
+/// The state of the sources and the result's latest drop (explicit invalidation) when a computation
+/// began. The result is stored only if the sources are unchanged and it was not dropped again.
 #[derive(Clone, Copy)]
 pub struct ComputationBasis {
     state: State,
@@ -112,8 +114,8 @@ impl Cache {
         }
     }
 
-    /// Validates a request for a result. Fails if the caller may not read a source, there are too many sources, the
-    /// bucket is missing or unsuitable, or a cluster update is unfinished.
+    /// Validates a request for a result. Fails if the caller may not read a source, there are too
+    /// many sources, the bucket is missing or unsuitable, or a cluster update is unfinished.
     pub async fn prepare_query(
         &self,
         caller: &Caller,
@@ -169,8 +171,8 @@ impl Cache {
         })
     }
 
-    /// Decodes a ticket into its request and the basis on which it was issued. Fails like [`Self::prepare_query`], or if the
-    /// ticket was not issued for this result.
+    /// Decodes a ticket into its request and the basis on which it was issued. Fails like
+    /// [`Self::prepare_query`], or if the ticket was not issued for this result.
     pub async fn redeem_ticket(
         &self,
         caller: &Caller,
@@ -272,8 +274,8 @@ impl Cache {
         })
     }
 
-    /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller holds it. Never waits
-    /// for a computation.
+    /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller
+    /// holds it. Never waits for a computation.
     pub async fn look_up(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
         let job = match self.read(query).await? {
             ControlFlow::Break(hit) => return Ok(hit),
@@ -304,7 +306,8 @@ impl Cache {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
-                // Try only once more, or constantly changing sources would keep this caller looping.
+                // Try only once more, or constantly changing sources would keep this caller
+                // looping.
                 let job = query.job(basis);
                 if !is_unchanged && !self.ask(query, job, Ask::Take).await? {
                     return Ok(Lookup::Computing(job));

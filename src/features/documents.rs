@@ -1,5 +1,6 @@
-//! The document service answers from this node's copy of the control state and the cluster's time, so each node
-//! switches to a staged version by itself. [`ringfort_proto::documents`] has the rules.
+//! The document service answers from this node's copy of the control state and the cluster's time,
+//! so each node switches to a staged version by itself. [`ringfort_proto::documents`] has the
+//! rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -116,7 +117,8 @@ impl DocumentService {
         self.all()
     }
 
-    /// The time that selects the version in force. It never goes back past a version that this node has served.
+    /// The time that selects the version in force. It never goes back past a version that this node
+    /// has served.
     fn now_ms(&self, documents: &Documents) -> u64 {
         let now_ms = self.cluster.time_ms();
         let due_ms = documents
@@ -131,8 +133,8 @@ impl DocumentService {
         now_ms.max(documents.sealed_ms).max(served.from_ms)
     }
 
-    /// Like `now_ms`, but if a version is unsealed, a node that has just started first waits for the other nodes'
-    /// clocks.
+    /// Like `now_ms`, but if a version is unsealed, a node that has just started first waits for
+    /// the other nodes' clocks.
     async fn settled_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.knows_time() && documents.unsealed().next().is_some() {
             sleep(Duration::from_millis(20)).await;
@@ -197,8 +199,8 @@ impl DocumentService {
         *last = Some((time::mono(), is_sealed));
     }
 
-    /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the caller loses access or
-    /// the node redirects devices.
+    /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the
+    /// caller loses access or the node redirects devices.
     pub async fn changed(&self, caller: &Caller, name: &str, seen: Option<u64>, within: Duration) {
         let mut moved = self.control.watch_index();
         let change = async {
@@ -264,7 +266,8 @@ impl DocumentService {
         .await
     }
 
-    /// Adds a version; without content it removes the document. Returns the version's number, and whether it is new.
+    /// Adds a version; without content it removes the document. Returns the version's number, and
+    /// whether it is new.
     pub async fn put(
         &self,
         caller: &Caller,

@@ -1,6 +1,6 @@
-//! Finds the due rows of one strong bucket in this node's own index, by the rules of [`ringfort_proto::due`]. A row is
-//! due once the time in its `due` field has passed, and is found repeatedly until that field changes. Rows that are not
-//! due cost neither memory nor time.
+//! Finds the due rows of one strong bucket in this node's own index, by the rules of
+//! [`ringfort_proto::due`]. A row is due once the time in its `due` field has passed, and is found
+//! repeatedly until that field changes. Rows that are not due cost neither memory nor time.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -40,8 +40,8 @@ pub struct DueRows {
     is_row: RowFilter,
 }
 
-/// Checks that a key and value are a row that the handler understands. Any other value with a `due` field is skipped,
-/// because it would stay due for ever.
+/// Checks that a key and value are a row that the handler understands. Any other value with a `due`
+/// field is skipped, because it would stay due for ever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and tracks those that are being handled.
@@ -54,7 +54,8 @@ pub struct Finder {
     oldest_ms: Mutex<Option<u64>>,
 }
 
-/// Removes a row from the in-flight set when dropped, even after a panic, so that it can be handled again.
+/// Removes a row from the in-flight set when dropped, even after a panic, so that it can be handled
+/// again.
 struct InFlightGuard(Arc<Mutex<BTreeSet<IndexKey>>>, IndexKey);
 
 impl Drop for InFlightGuard {
@@ -84,7 +85,8 @@ impl DueRows {
         }
     }
 
-    /// Builds an index search for rows whose `field` lies within `times`, in the partitions that this node owns.
+    /// Builds an index search for rows whose `field` lies within `times`, in the partitions that
+    /// this node owns.
     pub(crate) fn build_search(
         &self,
         bucket: BucketId,
@@ -118,13 +120,15 @@ impl DueRows {
         })
     }
 
-    /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the thread.
+    /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the
+    /// thread.
     pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
         loop {
             // The intact rows beside a lost one must not wait for its repair.
             match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(found) => return Some(found),
-                // Skip the partitions that this node cannot search. Their other owners find those rows.
+                // Skip the partitions that this node cannot search. Their other owners find those
+                // rows.
                 IndexResponse::Without(lost) => {
                     lost.iter().for_each(|it| search.partitions.remove(it))
                 }
@@ -133,7 +137,8 @@ impl DueRows {
         }
     }
 
-    /// Reads one page of rows with their due times, and returns the search for the next page. Blocks the thread.
+    /// Reads one page of rows with their due times, and returns the search for the next page.
+    /// Blocks the thread.
     fn read_page(&self, mut search: Search) -> Result<Page, NodeError> {
         let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
 
@@ -178,7 +183,8 @@ impl Finder {
         })
     }
 
-    /// Spawns `handle` for each due row that this node is responsible for, oldest first. Never returns.
+    /// Spawns `handle` for each due row that this node is responsible for, oldest first. Never
+    /// returns.
     pub async fn run<F: Future<Output = ()> + Send + 'static>(
         &self,
         handle: impl Fn(&IndexKey) -> F + Sync,
@@ -196,7 +202,8 @@ impl Finder {
         }
     }
 
-    /// Runs one search, and spawns handlers for its rows. Returns `None` if the search failed before its end.
+    /// Runs one search, and spawns handlers for its rows. Returns `None` if the search failed
+    /// before its end.
     async fn search_once<F: Future<Output = ()> + Send + 'static>(
         &self,
         cursor: &mut Cursor,

@@ -1,6 +1,6 @@
-//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the protocol. Each
-//! stored file has a row: a strongly consistent record of its versions and running uploads. This module reads and edits
-//! rows, and the submodules move the chunks.
+//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the
+//! protocol. Each stored file has a row: a strongly consistent record of its versions and running
+//! uploads. This module reads and edits rows, and the submodules move the chunks.
 
 mod collector;
 mod download;
@@ -47,8 +47,8 @@ use ringfort_store::partition::open::DiskStore;
 pub use download::Download;
 pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
 
-/// The most chunks that this node writes or deletes concurrently. They share fsyncs, and other writes wait for at most
-/// 2 MiB of chunks.
+/// The most chunks that this node writes or deletes concurrently. They share fsyncs, and other
+/// writes wait for at most 2 MiB of chunks.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
 pub struct Files {
@@ -67,7 +67,8 @@ pub struct Files {
     health: Health,
 }
 
-/// A file bucket, resolved to ids so that a transfer never reaches a recreated bucket of the same name.
+/// A file bucket, resolved to ids so that a transfer never reaches a recreated bucket of the same
+/// name.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
@@ -131,8 +132,8 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
         .map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
 }
 
-/// Names a write by its idempotency key and its effect. The row that it writes differs between tries, so the effect
-/// cannot be compared afterwards.
+/// Names a write by its idempotency key and its effect. The row that it writes differs between
+/// tries, so the effect cannot be compared afterwards.
 fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency,
@@ -184,7 +185,8 @@ impl Default for Retries {
 }
 
 impl Retries {
-    /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline has passed.
+    /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline
+    /// has passed.
     pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
@@ -226,7 +228,8 @@ impl Files {
         })
     }
 
-    /// Resolves a file bucket by id, even if it is closed to clients. `None` if it is removed or of another kind.
+    /// Resolves a file bucket by id, even if it is closed to clients. `None` if it is removed or of
+    /// another kind.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
         let chunks = self.control.view().state.chunks_of(id)?.clone();
         Some(Arc::new(FileBucket {
@@ -320,7 +323,8 @@ impl Files {
         )
     }
 
-    /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
+    /// Edits a row. The chunks of uploads that the edit removes are deleted in the background.
+    /// Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
         self.edit_once(file, edit, None).await
     }
@@ -337,8 +341,8 @@ impl Files {
         Ok(new)
     }
 
-    /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not check for free
-    /// space, because deletes must work on a nearly full disk.
+    /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not
+    /// check for free space, because deletes must work on a nearly full disk.
     async fn compare_and_set(
         &self,
         file: &FileRef,
@@ -355,7 +359,8 @@ impl Files {
                 .map_err(refusal_to_error)?;
             // A named edit is written even then, so that its retry is recognised.
             if new == old && name.is_none() {
-                // An edit that timed out must not take effect after this one, which may be meant to undo it.
+                // An edit that timed out must not take effect after this one, which may be meant to
+                // undo it.
                 if Box::pin(self.keys.strong().read_settled(&key)).await? == value {
                     return Ok((old, new));
                 }
@@ -382,7 +387,8 @@ impl Files {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
                 }
-                // A retry is confirmed without being applied, so only a read tells which uploads the row has left.
+                // A retry is confirmed without being applied, so only a read tells which uploads
+                // the row has left.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if name.is_some() => {
                     return Ok((
                         old,
@@ -408,7 +414,8 @@ impl Files {
         let _permit = self.write_permits.acquire().await;
         let mut retries = Retries::default();
         loop {
-            // The store rejects all writes when its index lags too far, so chunk writes back off well before that.
+            // The store rejects all writes when its index lags too far, so chunk writes back off
+            // well before that.
             let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
                 Err(NodeError::Busy)
             } else {

@@ -1,5 +1,5 @@
-//! Authenticates and rate-limits fleet devices, each of which has its own token signed by a factory.
-//! `proto::access::fleet` decides what a device may access.
+//! Authenticates and rate-limits fleet devices, each of which has its own token signed by a
+//! factory. `proto::access::fleet` decides what a device may access.
 
 pub mod jwt;
 pub mod keys;
@@ -78,7 +78,8 @@ pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
-/// Charges an admitted request as `operations` requests. Fails if other requests have since used up the device's rate.
+/// Charges an admitted request as `operations` requests. Fails if other requests have since used up
+/// the device's rate.
 pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());

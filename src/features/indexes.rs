@@ -1,5 +1,5 @@
-//! Indexes on fields: their definitions, each machine's build progress, and this machine's responses as an owner.
-//! [`query`] finds keys, and `proto::kv::index` explains how.
+//! Indexes on fields: their definitions, each machine's build progress, and this machine's
+//! responses as an owner. [`query`] finds keys, and `proto::kv::index` explains how.
 
 pub mod query;
 mod trial;

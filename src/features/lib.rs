@@ -1,5 +1,5 @@
-//! The features that users see beside plain keys. Each is a struct that builds on `runtime` and `kv`. They share one crate
-//! because tasks, sources and sinks call each other.
+//! The features that users see beside plain keys. Each is a struct that builds on `runtime` and
+//! `kv`. They share one crate because tasks, sources and sinks call each other.
 
 pub mod app_jobs;
 pub mod cache;

@@ -1,5 +1,5 @@
-//! The presence service handles arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
-//! `sweeper` does the background work, and [`view`] serves queries.
+//! The presence service handles arrivals, renewals and departures. [`ringfort_proto::presence`]
+//! explains the parts, the `sweeper` does the background work, and [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -193,8 +193,8 @@ impl Presence {
         find()?.ok_or(NodeError::Busy)
     }
 
-    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write. Fails if the TTL is out of range
-    /// or a limit is reached.
+    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write. Fails if the
+    /// TTL is out of range or a limit is reached.
     pub async fn renew(
         self: &Arc<Self>,
         caller: &Caller,
@@ -291,7 +291,8 @@ impl Presence {
         (!self.cluster.is_up(node)).then(|| time::millis(heard_at().elapsed()))
     }
 
-    /// Reads the rows of an id and writes them if needed. After a write it returns the previous rows.
+    /// Reads the rows of an id and writes them if needed. After a write it returns the previous
+    /// rows.
     async fn fulfil(
         &self,
         tracked: &Tracked,

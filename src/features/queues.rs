@@ -1,7 +1,8 @@
-//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
-//! row is the stored value with all jobs of one group, a step is one atomic change of a row, and a take is a worker's
-//! request to lease jobs. `take` finds jobs among the `offers` of the owners (the nodes that replicate a row), `counts`
-//! feeds the console and the alarms, and `orders` has the operators' commands.
+//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles
+//! workers' reports. A row is the stored value with all jobs of one group, a step is one atomic
+//! change of a row, and a take is a worker's request to lease jobs. `take` finds jobs among the
+//! `offers` of the owners (the nodes that replicate a row), `counts` feeds the console and the
+//! alarms, and `orders` has the operators' commands.
 
 mod archive;
 mod blocked;
@@ -80,7 +81,8 @@ pub struct Queues {
     latest_counts: Mutex<BTreeMap<String, Counts>>,
     /// The most blocked group of each queue, among the partitions that this node counts.
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
-    /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job alarm.
+    /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job
+    /// alarm.
     dead_handled_by_app: Mutex<BTreeSet<String>>,
     debtors: charges::Debtors,
     puts: AtomicU64,
@@ -113,7 +115,8 @@ impl Queue {
     }
 }
 
-/// Checks the caller's access, treating a group like a key. A request without a group needs access to the whole queue.
+/// Checks the caller's access, treating a group like a key. A request without a group needs access
+/// to the whole queue.
 pub fn check_access(
     caller: &Caller,
     need: Need,
@@ -136,7 +139,8 @@ pub fn check_access(
     }
 }
 
-/// Turns `NoSuchBucket` into `NoSuchQueue`, because the former's message suggests creating a bucket of the wrong kind.
+/// Turns `NoSuchBucket` into `NoSuchQueue`, because the former's message suggests creating a bucket
+/// of the wrong kind.
 fn as_queue_error(name: &str, error: NodeError) -> NodeError {
     if matches!(error, NodeError::NoSuchBucket { .. }) {
         NodeError::NoSuchQueue {
@@ -257,8 +261,9 @@ impl Queues {
         }
     }
 
-    /// Charges a large row to the calling device's write quota, because each step rewrites the whole row. `done`
-    /// identifies the lease of a job that the request reports as done; completing a job is always free.
+    /// Charges a large row to the calling device's write quota, because each step rewrites the
+    /// whole row. `done` identifies the lease of a job that the request reports as done; completing
+    /// a job is always free.
     pub async fn charge_row_rewrite(
         &self,
         caller: &Caller,
@@ -297,8 +302,8 @@ impl Queues {
         share.admit_write(row.len() - UNCHARGED_ROW_BYTES)
     }
 
-    /// The bytes beyond [`UNCHARGED_ROW_BYTES`] that a put into this group rewrites. Prefers the local replica, which is
-    /// accurate enough and saves a quorum read.
+    /// The bytes beyond [`UNCHARGED_ROW_BYTES`] that a put into this group rewrites. Prefers the
+    /// local replica, which is accurate enough and saves a quorum read.
     pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
         let key = self.by_name(queue).await?.key(group)?;
         let excess = |value: Option<&Sibling>| {
@@ -315,8 +320,8 @@ impl Queues {
         Ok(excess(self.keys.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `once` is an idempotency key, scoped to its sender. `parent_run` is set if a running job of the
-    /// app makes the put.
+    /// Enqueues a job. `once` is an idempotency key, scoped to its sender. `parent_run` is set if a
+    /// running job of the app makes the put.
     pub async fn put(
         &self,
         queue: &str,
@@ -384,7 +389,8 @@ impl Queues {
         })
     }
 
-    /// Applies a worker's report, such as done, failed or a lease extension, to the job that the receipt names.
+    /// Applies a worker's report, such as done, failed or a lease extension, to the job that the
+    /// receipt names.
     pub async fn report(
         &self,
         queue: &Queue,
@@ -453,7 +459,8 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job alarm.
+    /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job
+    /// alarm.
     pub fn set_app_handles_dead_jobs(&self, name: &str, are_handled: bool) {
         let mut dead_handled_by_app = self.dead_handled_by_app.lock();
         if are_handled {
@@ -569,8 +576,8 @@ impl Queues {
                 partitions,
                 is_wanted_now,
             } => {
-                // Respond before the requester times out, or this node would appear unresponsive. A slower scan
-                // continues in the background, and its result serves the next request.
+                // Respond before the requester times out, or this node would appear unresponsive. A
+                // slower scan continues in the background, and its result serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
                 let count = worker::spawn(
                     "counting jobs",

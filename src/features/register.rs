@@ -1,5 +1,5 @@
-//! The register service: programs take, save and release ids. [`ringfort_proto::register`] explains why only one can
-//! save.
+//! The register service: programs take, save and release ids. [`ringfort_proto::register`] explains
+//! why only one can save.
 
 mod health;
 mod programs;
@@ -224,8 +224,8 @@ impl Registers {
         }
     }
 
-    /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the holder gets the same
-    /// fence.
+    /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the
+    /// holder gets the same fence.
     pub async fn take(
         &self,
         caller: &Caller,
@@ -246,7 +246,8 @@ impl Registers {
                 .filter(|holder| *holder == own)
                 .zip(found.etag.clone())
             {
-                // A release of this holder may have timed out, and must not take effect after this grant.
+                // A release of this holder may have timed out, and must not take effect after this
+                // grant.
                 let settled = Box::pin(self.keys.strong().read_settled(&found.key)).await?;
                 if settled.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(Take::Taken {
@@ -291,8 +292,8 @@ impl Registers {
         }
     }
 
-    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a newer one. Fails if a
-    /// refused state cannot be kept, so that the program keeps it.
+    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a
+    /// newer one. Fails if a refused state cannot be kept, so that the program keeps it.
     pub async fn save(
         &self,
         caller: &Caller,

@@ -1,6 +1,7 @@
-//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::log`] explains the protocol, and
-//! `kv/entries.rs` makes the entries. `tracker` saves progress and frees space; `push` and `pull` deliver; `copy` logs what a
-//! bucket held before; `balance` and `orders` read and change the progress of all partitions.
+//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::log`] explains the
+//! protocol, and `kv/entries.rs` makes the entries. `tracker` saves progress and frees space;
+//! `push` and `pull` deliver; `copy` logs what a bucket held before; `balance` and `orders` read
+//! and change the progress of all partitions.
 
 mod balance;
 mod copy;
@@ -254,7 +255,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can go without a loss to its sinks.
+    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can go
+    /// without a loss to its sinks.
     pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0
         {
@@ -267,7 +269,8 @@ impl SinkService {
             .into())
     }
 
-    /// The keys with an outbox. A logged version stays in its outbox for a moment, so this waits for that.
+    /// The keys with an outbox. A logged version stays in its outbox for a moment, so this waits
+    /// for that.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -437,8 +440,8 @@ impl SinkService {
         }
     }
 
-    /// Whether this node's backlog is loaded and it is serving. Waits briefly, because the first sink loads just after
-    /// it is created.
+    /// Whether this node's backlog is loaded and it is serving. Waits briefly, because the first
+    /// sink loads just after it is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_loaded.load(Ordering::Acquire) {

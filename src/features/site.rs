@@ -1,6 +1,7 @@
-//! The link to a second site. Each direction is the pull sink [`SITE`] of the sending cluster. The site that ran `link` calls
-//! the other (`driver` and `flow`, over a `line`), which `answer`s. Both read and merge objects through `transfer`.
-//! [`ringfort_proto::site::exchange`] explains why nothing deleted comes back.
+//! The link to a second site. Each direction is the pull sink [`SITE`] of the sending cluster. The
+//! site that ran `link` calls the other (`driver` and `flow`, over a `line`), which `answer`s. Both
+//! read and merge objects through `transfer`. [`ringfort_proto::site::exchange`] explains why
+//! nothing deleted comes back.
 
 mod answer;
 mod compare;

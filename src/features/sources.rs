@@ -1,5 +1,6 @@
-//! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The task service calls
-//! `run` for each try, which `fetch`es the file and lets `mirror` remove what vanished.
+//! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The
+//! task service calls `run` for each try, which `fetch`es the file and lets `mirror` remove what
+//! vanished.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,12 +40,13 @@ pub struct Sources {
     /// Tries that this node has ended since its start, and the rows that they wrote or removed.
     tries: AtomicU64,
     rows_written: AtomicU64,
-    /// Why each source's last try on this node has failed, with its tick. The control state has only the full error,
-    /// which may quote the file.
+    /// Why each source's last try on this node has failed, with its tick. The control state has
+    /// only the full error, which may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
-/// Whether a caller may define sources. A source writes values and its errors quote them, so `operate` is not enough.
+/// Whether a caller may define sources. A source writes values and its errors quote them, so
+/// `operate` is not enough.
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
@@ -144,8 +146,8 @@ impl Sources {
             .map(drop)
     }
 
-    /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the mirror is holding
-    /// back exactly that file.
+    /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the
+    /// mirror is holding back exactly that file.
     pub async fn approve(
         &self,
         caller: &Caller,

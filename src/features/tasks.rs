@@ -1,5 +1,5 @@
-//! The task service passes requests of operators and workers to the scheduler. [`ringfort_proto::tasks`] defines the
-//! terms and makes the decisions.
+//! The task service passes requests of operators and workers to the scheduler.
+//! [`ringfort_proto::tasks`] defines the terms and makes the decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,8 +63,8 @@ pub struct TaskService {
     waiters: Semaphore,
     /// Each call to a program holds a read lock.
     calls: RwLock<()>,
-    /// When and why this node has last failed to connect to each task's program. A ledger may quote the program, so it
-    /// cannot serve a bundle.
+    /// When and why this node has last failed to connect to each task's program. A ledger may quote
+    /// the program, so it cannot serve a bundle.
     connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
 }
 
@@ -143,7 +143,8 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // The control state refuses this too, but the check of the source's internal `call` would fail first.
+        // The control state refuses this too, but the check of the source's internal `call` would
+        // fail first.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -167,8 +168,8 @@ impl TaskService {
         Ok(self.order(caller, command).await? == Applied::Made)
     }
 
-    /// Restores a task, with fences above those that the lost cluster issued after the backup. An existing task, such
-    /// as that of an `alone` that started first, gets only the fences.
+    /// Restores a task, with fences above those that the lost cluster issued after the backup. An
+    /// existing task, such as that of an `alone` that started first, gets only the fences.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -200,7 +201,8 @@ impl TaskService {
         }
     }
 
-    /// Creates the task of `ringfort alone` if it is missing. Fails if a task with a schedule has that name.
+    /// Creates the task of `ringfort alone` if it is missing. Fails if a task with a schedule has
+    /// that name.
     pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         if !self
             .control
@@ -321,8 +323,8 @@ impl TaskService {
         }
     }
 
-    /// Records the end of a try. Repeating the report changes nothing. Fails with [`TaskError::Fenced`] if the try was
-    /// taken away.
+    /// Records the end of a try. Repeating the report changes nothing. Fails with
+    /// [`TaskError::Fenced`] if the try was taken away.
     pub async fn end_try(
         &self,
         name: &str,
@@ -336,8 +338,8 @@ impl TaskService {
             .await
     }
 
-    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task. May fail with
-    /// [`TaskError::NameTaken`].
+    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by
+    /// task. May fail with [`TaskError::NameTaken`].
     pub async fn beat_program(
         &self,
         life: Life,
@@ -386,7 +388,8 @@ impl TaskService {
         self.ask_scheduler(&self.shared, request).await
     }
 
-    /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer counts from now.
+    /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer
+    /// counts from now.
     async fn ask_scheduler(
         &self,
         dispatcher: &Dispatcher,

@@ -12,14 +12,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
-/// How far ahead the time on disk is. A busy node writes it once per this interval, and a restart takes about as long.
+/// How far ahead the time on disk is. A busy node writes it once per this interval, and a restart
+/// takes about as long.
 const AHEAD_MS: u64 = 1000;
 
 pub struct Topics {
     cluster: Arc<Cluster>,
     dir: PathBuf,
     sequence: tokio::sync::Mutex<Sequence>,
-    /// The time in the file. It stays locked while the file is written, even if the request is dropped.
+    /// The time in the file. It stays locked while the file is written, even if the request is
+    /// dropped.
     until_ms: Arc<Mutex<u64>>,
 }
 

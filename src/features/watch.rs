@@ -1,5 +1,6 @@
-//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a `driver` on this node
-//! while somebody here watches it. [`ringfort_proto::watch`] explains the promise.
+//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a
+//! `driver` on this node while somebody here watches it. [`ringfort_proto::watch`] explains the
+//! promise.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,7 +90,8 @@ impl Watches {
             .id)
     }
 
-    /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch that is over.
+    /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch
+    /// that is over.
     fn join<T>(
         self: &Arc<Self>,
         bucket: BucketId,
@@ -148,8 +150,8 @@ impl Watches {
         is_gone || is_idle
     }
 
-    /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go to another node, and
-    /// `Forbidden` or `NotAMember` if it has lost access.
+    /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go
+    /// to another node, and `Forbidden` or `NotAMember` if it has lost access.
     pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
         let mut moved = self.control.watch_index();
         loop {

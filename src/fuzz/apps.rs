@@ -1,4 +1,5 @@
-//! The fuzzers' targets for apps, for the rows and ids of objects, queues and files, and for what other servers and browsers send.
+//! The fuzzers' targets for apps, for the rows and ids of objects, queues and files, and for what
+//! other servers and browsers send.
 
 use std::io::Read;
 
@@ -28,7 +29,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, migrate, queue};
 
-/// The bytes as a manifest, as a package, as the source map in a package, and as messages of the engine.
+/// The bytes as a manifest, as a package, as the source map in a package, and as messages of the
+/// engine.
 pub fn apps(bytes: &[u8]) {
     let _any = Manifest::parse(bytes);
     let trust = TrustPolicy {
@@ -103,7 +105,8 @@ pub fn rows(bytes: &[u8]) {
     }
 }
 
-/// What receivers, providers, devices and joining machines send, and the head of a file in a backup.
+/// What receivers, providers, devices and joining machines send, and the head of a file in a
+/// backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _any = (

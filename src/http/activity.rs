@@ -1,4 +1,5 @@
-//! Maps each route to its activity: the label, such as "reads" or "uploads", under which its outcomes are counted.
+//! Maps each route to its activity: the label, such as "reads" or "uploads", under which its
+//! outcomes are counted.
 
 use ringfort_observe::outcomes::{
     APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS,
@@ -11,8 +12,8 @@ pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 
-/// Each row has a method (empty for any), a path prefix, the activity, and the kind of object that the third path
-/// segment names. The first matching row applies.
+/// Each row has a method (empty for any), a path prefix, the activity, and the kind of object that
+/// the third path segment names. The first matching row applies.
 const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/{bucket}/", READS, "bucket"),
     ("DELETE", "/v1/kv/", DELETES, "bucket"),

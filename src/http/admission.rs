@@ -1,5 +1,6 @@
-//! Gives each request a slot, but only once its whole body has arrived. Otherwise a thousand clients that send byte by
-//! byte would keep everyone else out. A body fails if its sender loses access or exceeds its share while it arrives.
+//! Gives each request a slot, but only once its whole body has arrived. Otherwise a thousand
+//! clients that send byte by byte would keep everyone else out. A body fails if its sender loses
+//! access or exceeds its share while it arrives.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -40,7 +41,8 @@ pub struct Held {
 /// Holds the slot once the body has arrived, with the body's part of a share and the [`Waits`].
 type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>, Waits)>>>;
 
-/// How long a request has waited for its slot, and for its body. The clock is read only if it did wait.
+/// How long a request has waited for its slot, and for its body. The clock is read only if it did
+/// wait.
 type Waits = (Duration, Duration);
 
 impl Held {
@@ -58,8 +60,8 @@ impl Drop for Held {
     }
 }
 
-/// Takes a slot for a request: at once if it has no body, or else at the end of the body. The body then fails with
-/// [`NodeError::Busy`] if no slot is free in time.
+/// Takes a slot for a request: at once if it has no body, or else at the end of the body. The body
+/// then fails with [`NodeError::Busy`] if no slot is free in time.
 pub async fn take_slot(
     node: &Node,
     route: &Route,
@@ -110,7 +112,8 @@ pub async fn take_slot(
             in_line,
         });
     }
-    // Both are checked again at the end of the body. This early check saves the client from sending it in vain.
+    // Both are checked again at the end of the body. This early check saves the client from sending
+    // it in vain.
     writer.map_or(Ok(()), Share::check_volume)?;
     if node.permits.is_full() {
         return Err(NodeError::Busy);
@@ -142,8 +145,8 @@ pub(super) struct AnswerPart {
     _part: Arc<Part>,
 }
 
-/// Counts a large response in the caller's share. Only a read can be refused here, because anything else has taken
-/// effect.
+/// Counts a large response in the caller's share. Only a read can be refused here, because anything
+/// else has taken effect.
 pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Response) -> Response {
     let bytes = response
         .body()

@@ -1,5 +1,5 @@
-//! Sends a response in chunks. The bytes that a slow reader has not taken are counted and limited, and the response can
-//! be cut off.
+//! Sends a response in chunks. The bytes that a slow reader has not taken are counted and limited,
+//! and the response can be cut off.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,7 +18,8 @@ use crate::problem::Problem;
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
 use ringfort_runtime::error::NodeError;
 
-/// Marks a response whose body stays in memory anyway, so that it needs none of the budget for responses.
+/// Marks a response whose body stays in memory anyway, so that it needs none of the budget for
+/// responses.
 #[derive(Clone, Copy)]
 pub(super) struct SharedBody;
 

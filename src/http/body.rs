@@ -1,5 +1,6 @@
-//! Reads request bodies within limits. A body is refused by its announced length before any byte is read, and cut off
-//! if it exceeds the limit anyway. Bodies in memory never exceed the node's budget.
+//! Reads request bodies within limits. A body is refused by its announced length before any byte is
+//! read, and cut off if it exceeds the limit anyway. Bodies in memory never exceed the node's
+//! budget.
 
 use std::io;
 use std::pin::Pin;
@@ -26,9 +27,11 @@ use ringfort_runtime::{drill, worker};
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a slow line, which may queue many seconds of data and then lose packets.
 const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad radio link.
+/// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad
+/// radio link.
 const BODY_GRACE: Duration = Duration::from_secs(20);
-/// The minimum rate of a body after [`BODY_GRACE`]: a third of what the slowest radio in use (NB-IoT) sends.
+/// The minimum rate of a body after [`BODY_GRACE`]: a third of what the slowest radio in use
+/// (NB-IoT) sends.
 const BODY_BYTES_PER_S_MIN: u64 = 1024;
 /// The size limit of a JSON request document (bucket, token, user), far above any real one.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
@@ -36,7 +39,8 @@ const JSON_DEPTH_MAX: usize = 64;
 
 /// Pieces of a streamed body waiting for a slow consumer.
 const PIECES_AHEAD: usize = 4;
-/// After this many bytes the announced length is trusted, and memory for all of it is allocated at once.
+/// After this many bytes the announced length is trusted, and memory for all of it is allocated at
+/// once.
 const TRUSTED_BYTES: usize = 64 * 1024;
 
 /// A complete body. Its memory permits are released when it is dropped.
@@ -45,8 +49,9 @@ pub struct Whole {
     _room: Vec<Permit>,
 }
 
-/// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that announces much and sends
-/// little holds little. Fails with 413, 503, 408, or 400 if the client disconnects.
+/// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that
+/// announces much and sends little holds little. Fails with 413, 503, 408, or 400 if the client
+/// disconnects.
 pub async fn whole(
     node: &Node,
     headers: &HeaderMap,
@@ -221,7 +226,8 @@ fn broken(error: axum::Error) -> Problem {
     }
 }
 
-/// Passes a body on piece by piece through a bounded channel. `rest` is the longest gap between two pieces.
+/// Passes a body on piece by piece through a bounded channel. `rest` is the longest gap between two
+/// pieces.
 pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
     let (to, pieces) = mpsc::channel(PIECES_AHEAD);
     worker::feed("upload", to.clone(), async move {
@@ -234,7 +240,8 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
             let piece = match arriving.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // The whole body has arrived. The long job that reads it has its own permit and needs no slot.
+                // The whole body has arrived. The long job that reads it has its own permit and
+                // needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -247,8 +254,8 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
     pieces
 }
 
-/// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid JSON, or with a 422
-/// that names an unknown or mistyped field.
+/// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid
+/// JSON, or with a 422 that names an unknown or mistyped field.
 pub async fn document<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
@@ -268,9 +275,11 @@ pub async fn document<T: DeserializeOwned>(
 pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     check_depth(bytes)?;
     serde_json::from_slice(bytes).map_err(|error| {
-        // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad syntax here.
+        // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad
+        // syntax here.
         let repeated = error.to_string().starts_with("duplicate field");
-        // It reports another type in place of an enum's name as a syntax error, although the JSON is valid.
+        // It reports another type in place of an enum's name as a syntax error, although the JSON
+        // is valid.
         let other_kind = || {
             error.to_string().starts_with("expected value")
                 && serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
@@ -326,7 +335,8 @@ fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
     colon
 }
 
-/// Refuses NULs in the strings of a request document, because a reader written in C would truncate such a name.
+/// Refuses NULs in the strings of a request document, because a reader written in C would truncate
+/// such a name.
 fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL: &[u8] = b"\\u0000";
     // This also matches after an escaped backslash, but that is no valid name either.

@@ -1,4 +1,5 @@
-//! Sends changes as server-sent events, with a heartbeat, until the client loses access or should move to another node.
+//! Sends changes as server-sent events, with a heartbeat, until the client loses access or should
+//! move to another node.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use ringfort_runtime::error::NodeError;
 
 /// A client that receives nothing for a few beats knows that its connection is dead.
 const BEAT: Duration = Duration::from_secs(5);
-/// How often an open stream counts as a contact of its device. Each beat would contend for the table of contacts.
+/// How often an open stream counts as a contact of its device. Each beat would contend for the
+/// table of contacts.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
 /// Events that are ready share one write, up to this size.
 const PIECE_BYTES: usize = 16 * 1024;
@@ -33,7 +35,8 @@ const RETRY_MS: u64 = 1000;
 const RETURNS_PER_MS: u64 = 2;
 
 pub trait Source: Send + 'static {
-    /// Waits for at least one event, and returns it in wire format. Dropping the future must lose none.
+    /// Waits for at least one event, and returns it in wire format. Dropping the future must lose
+    /// none.
     fn next(&mut self) -> impl Future<Output = String> + Send;
 }
 
@@ -77,7 +80,8 @@ struct Stream<S> {
     _place: WaitPlace,
 }
 
-/// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its share.
+/// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its
+/// share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
     open(node, caller, source, None)
 }
@@ -149,8 +153,8 @@ impl AsRef<[u8]> for ChargedPiece {
 }
 
 impl<S: Source> Stream<S> {
-    /// Anybody can open the streams of a public path and stop reading. Large events that exceed a browser's share
-    /// therefore become a `reset`.
+    /// Anybody can open the streams of a public path and stop reading. Large events that exceed a
+    /// browser's share therefore become a `reset`.
     fn charge(&self, text: String) -> Bytes {
         let is_charged = text.len() > 2 * PIECE_BYTES
             && self.grant.as_ref().is_some_and(|it| it.is_of_browser());

@@ -1,5 +1,5 @@
-//! Tracks whether one connection is idle and which side is waiting. A connection times out if it idles too long, or if
-//! its client does not read a ready response.
+//! Tracks whether one connection is idle and which side is waiting. A connection times out if it
+//! idles too long, or if its client does not read a ready response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +15,8 @@ use ringfort_base::time;
 const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a file. At the minimum rate the socket's buffers take minutes to drain.
 const FILE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The minimum read rate once a client has kept a response waiting for [`ANSWER_STALL_TIMEOUT`] in total.
+/// The minimum read rate once a client has kept a response waiting for [`ANSWER_STALL_TIMEOUT`] in
+/// total.
 const ANSWER_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
@@ -121,13 +122,15 @@ impl OpenConnection {
         state.exchanges.is_empty().then_some(state.rests_since)
     }
 
-    /// Notes that all pending output is flushed. Only the task that owns the connection may call it.
+    /// Notes that all pending output is flushed. Only the task that owns the connection may call
+    /// it.
     pub fn flushed(&self) {
         self.flushes
             .store(self.flushes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Whether every response is flushed to its last byte, so that new output belongs to no request that has begun.
+    /// Whether every response is flushed to its last byte, so that new output belongs to no request
+    /// that has begun.
     pub fn is_answered(&self) -> bool {
         let state = self.state();
         state.exchanges.is_empty()
@@ -147,8 +150,9 @@ impl OpenConnection {
             .any(|(_, reader)| reader.owes_since.is_some())
     }
 
-    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_TIMEOUT`]. Files do
-    /// not count: they have their own limit, and cutting one frees no memory for responses.
+    /// Since when a response has been waiting for the client, if that is at least
+    /// [`ANSWER_TIMEOUT`]. Files do not count: they have their own limit, and cutting one frees no
+    /// memory for responses.
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest = state

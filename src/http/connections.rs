@@ -1,6 +1,6 @@
-//! The connection table limits open connections, in total and for each address. At a limit it closes the longest idle
-//! connection to admit a new one. When responses need memory, it closes clients that have stopped reading. It never
-//! cuts a client that keeps nobody waiting.
+//! The connection table limits open connections, in total and for each address. At a limit it
+//! closes the longest idle connection to admit a new one. When responses need memory, it closes
+//! clients that have stopped reading. It never cuts a client that keeps nobody waiting.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,7 +30,8 @@ const CUT_AT_ONCE: usize = 8;
 pub enum Origin {
     Loopback,
     V4(u32),
-    /// An IPv6 /64 network. One customer of a provider gets it, and can change addresses within it at will.
+    /// An IPv6 /64 network. One customer of a provider gets it, and can change addresses within it
+    /// at will.
     V6(u64),
 }
 
@@ -138,8 +139,8 @@ impl ConnectionTable {
         self.0.open.lock()
     }
 
-    /// A slot for a new connection. If none is free, the longest idle connections are closed. `None` if the address is
-    /// at its limit and all its connections are busy.
+    /// A slot for a new connection. If none is free, the longest idle connections are closed.
+    /// `None` if the address is at its limit and all its connections are busy.
     pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let origin = Origin::of(address);
         self.make_room_at(origin)?;
@@ -186,7 +187,8 @@ impl ConnectionTable {
                 return Some(place);
             }
             self.make_room();
-            // Evicted connections close as soon as their tasks run. If all were busy, one will soon be idle.
+            // Evicted connections close as soon as their tasks run. If all were busy, one will soon
+            // be idle.
             match timeout(ANSWER_TIMEOUT, Arc::clone(&self.0.places).acquire_owned()).await {
                 Ok(place) => return place.ok(),
                 Err(_elapsed) => {}
@@ -222,8 +224,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Reserves memory for a response. If there is none, the longest stalled readers are cut. `None` if that does not
-    /// help in time.
+    /// Reserves memory for a response. If there is none, the longest stalled readers are cut.
+    /// `None` if that does not help in time.
     pub async fn room_for(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(ANSWER_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         if let Ok(room) = Arc::clone(&self.0.answers).try_acquire_many_owned(bytes) {

@@ -44,7 +44,8 @@ impl Conversation {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
-        // The request may have been waiting since before the process paused. Only the owner waits that long.
+        // The request may have been waiting since before the process paused. Only the owner waits
+        // that long.
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
         let exchange = self.connection.begin();
         let version = request.version();
@@ -83,7 +84,8 @@ impl Conversation {
     }
 }
 
-/// The `Date` header. After the clock is set back, hyper's own stands still until the clock has caught up.
+/// The `Date` header. After the clock is set back, hyper's own stands still until the clock has
+/// caught up.
 fn date() -> HeaderValue {
     thread_local! {
         static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };

@@ -1,5 +1,6 @@
-//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to this host, this
-//! path and TLS. All ports of a host share their cookies, so its name includes the cluster id.
+//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to
+//! this host, this path and TLS. All ports of a host share their cookies, so its name includes the
+//! cluster id.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
@@ -9,7 +10,8 @@ use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
 const FLOW_SUFFIX: &str = "-sign-on";
-/// Each tab that is at the provider has a cookie. A fixed number of names bounds the browser's `Cookie` header.
+/// Each tab that is at the provider has a cookie. A fixed number of names bounds the browser's
+/// `Cookie` header.
 const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// The time for signing in at a provider.
 const FLOW_SECONDS: u64 = 600;
@@ -29,7 +31,8 @@ pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, "", 0)
 }
 
-/// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session survives.
+/// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session
+/// survives.
 pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(
         &rescue_name(secure, cluster),
@@ -102,7 +105,8 @@ fn rescue_name(secure: bool, cluster: ClusterId) -> String {
     format!("{}-rescue", name(secure, cluster))
 }
 
-/// The session's secret in a request. `None` if the cookie appears twice, because one of the two is not ours.
+/// The session's secret in a request. `None` if the cookie appears twice, because one of the two is
+/// not ours.
 pub(super) fn read(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
     read_named(headers, &name(secure, cluster))
 }
@@ -117,7 +121,8 @@ fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     mine.next().is_none().then_some(secret)
 }
 
-/// The values of the cookies with this name. Other programs' cookies in the same header may have any bytes.
+/// The values of the cookies with this name. Other programs' cookies in the same header may have
+/// any bytes.
 pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'h str> {
     let pairs = headers
         .get_all(header::COOKIE)

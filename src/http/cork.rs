@@ -1,8 +1,8 @@
 //! Sends the head and the body of an HTTP/2 refusal in one write.
 //!
-//! hyper queues the two in the request's task, while the connection's task may flush between them. If curl 7.88 gets
-//! the head alone, it ends its upload short of `Content-Length`. h2 then resets the stream, and the body with the reason
-//! is lost.
+//! hyper queues the two in the request's task, while the connection's task may flush between them.
+//! If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`. h2 then resets
+//! the stream, and the body with the reason is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 tokio::task_local! {
-    /// Lasts for one poll of a request's task, so a response that waits for flow control holds nothing up.
+    /// Lasts for one poll of a request's task, so a response that waits for flow control holds
+    /// nothing up.
     static HOLD: Cell<Option<Hold>>;
 }
 
@@ -28,13 +29,15 @@ pub struct Cork(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     holds: usize,
-    /// A hold has ended since the last write, so the connection may have more frames than it has buffered.
+    /// A hold has ended since the last write, so the connection may have more frames than it has
+    /// buffered.
     is_released: bool,
     writer: Option<Waker>,
 }
 
 impl Cork {
-    /// Holds writes back until the current task yields. It has no effect outside the tasks of [`CorkingExecutor`].
+    /// Holds writes back until the current task yields. It has no effect outside the tasks of
+    /// [`CorkingExecutor`].
     pub fn hold_until_yield(&self) {
         let _not_http_2 = HOLD.try_with(|hold| {
             self.0.lock().holds += 1;

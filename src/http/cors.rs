@@ -1,5 +1,5 @@
-//! Opens the data routes to web pages of the origins in `cors_origins` (CORS). No response allows credentials, so a page
-//! needs a bearer token and can never use a visitor's console session.
+//! Opens the data routes to web pages of the origins in `cors_origins` (CORS). No response allows
+//! credentials, so a page needs a bearer token and can never use a visitor's console session.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -10,7 +10,8 @@ use ringfort_node::Node;
 /// Seconds for which a browser may cache a preflight.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 
-/// The request's `Origin`, if the configuration names it and the request is for a data route or the app's pages.
+/// The request's `Origin`, if the configuration names it and the request is for a data route or the
+/// app's pages.
 pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
     let path = request.uri().path();
@@ -45,7 +46,8 @@ pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 
-/// Answers the preflight of an allowed origin for a path that takes these methods. `None` for any other request.
+/// Answers the preflight of an allowed origin for a path that takes these methods. `None` for any
+/// other request.
 pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
     if request.method() != Method::OPTIONS
         || !request

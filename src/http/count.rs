@@ -1,8 +1,9 @@
-//! Counts each request once, when the gate (the middleware in front of every handler) has its response.
-//! `RequestTracker::finish` feeds every view of that count: the latency histogram, the outcome series, the table of
-//! refusals and the busiest clients.
+//! Counts each request once, when the gate (the middleware in front of every handler) has its
+//! response. `RequestTracker::finish` feeds every view of that count: the latency histogram, the
+//! outcome series, the table of refusals and the busiest clients.
 //!
-//! A bucket or other name from a request becomes the label of a series only if the cluster has an object of that name.
+//! A bucket or other name from a request becomes the label of a series only if the cluster has an
+//! object of that name.
 
 mod download;
 mod refusals;
@@ -45,12 +46,13 @@ pub struct OutcomeOverride {
     pub activity: Option<&'static str>,
     /// Overrides the result that the status implies.
     pub result: Option<&'static str>,
-    /// Labels the series, so the text must come from the cluster's own definitions and never from the request.
+    /// Labels the series, so the text must come from the cluster's own definitions and never from
+    /// the request.
     pub detail: String,
 }
 
-/// Tracks one request. If it is dropped before [`Self::finish`], the client has disconnected or the handler has
-/// panicked.
+/// Tracks one request. If it is dropped before [`Self::finish`], the client has disconnected or the
+/// handler has panicked.
 pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     row: &'r RouteEntry,
@@ -66,7 +68,8 @@ pub(super) struct RequestTracker<'r> {
     pub(super) admission_time: Duration,
     /// The time that the request body took to arrive.
     pub(super) body_time: Duration,
-    /// The request is a long poll: its handler has released the request slot and waits for an event.
+    /// The request is a long poll: its handler has released the request slot and waits for an
+    /// event.
     pub(super) is_long_poll: bool,
 }
 
@@ -145,15 +148,16 @@ pub fn record_batch_operation(
     }
 }
 
-/// Counts an outcome whose object name comes from a request. The name is validated before it starts a new series.
+/// Counts an outcome whose object name comes from a request. The name is validated before it starts
+/// a new series.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.outcomes.add_to_known(outcome) {
         node.outcomes.add(&without_unknown_object(node, outcome), 1);
     }
 }
 
-/// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners request unknown
-/// paths all day.
+/// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners
+/// request unknown paths all day.
 pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
     let Some(bearer) = &peer::token(request.headers()) else {
         return;
@@ -174,7 +178,8 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
     }
 }
 
-/// Clears the object name unless the cluster has such an object, so that clients cannot create arbitrary series.
+/// Clears the object name unless the cluster has such an object, so that clients cannot create
+/// arbitrary series.
 fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
     let state = node.control.state();
     let name = outcome.object;
@@ -269,7 +274,8 @@ impl<'r> RequestTracker<'r> {
         });
     }
 
-    /// Counts the response. `waited` is the time spent in a deliberate wait, which is subtracted from the latency.
+    /// Counts the response. `waited` is the time spent in a deliberate wait, which is subtracted
+    /// from the latency.
     pub(super) fn finish(&mut self, response: &mut Response, waited: Duration) {
         self.is_finished = true;
         let took = self.started.elapsed().saturating_sub(waited);
@@ -319,7 +325,8 @@ impl<'r> RequestTracker<'r> {
         let refused_token;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.classify(&mut outcome, response, &status);
-            // The verdict knows only some codes as a client's fault, and a visitor must not be able to choose another.
+            // The verdict knows only some codes as a client's fault, and a visitor must not be able
+            // to choose another.
             if self.is_of_visitor && response.extensions().get::<ProblemNote>().is_some() {
                 outcome.result = match status.as_u16() {
                     400 | 413..=416 | 422 | 429 if self.is_nested => VISITOR_REFUSED,
@@ -332,8 +339,8 @@ impl<'r> RequestTracker<'r> {
 
             let state;
             (state, refused_token) = node.refusals.identify_token(&summary.credential);
-            // All unauthenticated callers share one series, or they could fill the table. The table of refusals has the
-            // details.
+            // All unauthenticated callers share one series, or they could fill the table. The table
+            // of refusals has the details.
             if status == StatusCode::UNAUTHORIZED
                 && matches!(state, TokenState::None | TokenState::Unknown)
             {
@@ -344,13 +351,15 @@ impl<'r> RequestTracker<'r> {
             outcome.token = refused_token.as_deref().unwrap_or_default();
         }
 
-        // An app call releases its slot like a long poll, but it waits for the app to run, so that time is latency.
+        // An app call releases its slot like a long poll, but it waits for the app to run, so that
+        // time is latency.
         let took = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started.elapsed()
         } else {
             took
         };
-        // A poll for a task run waits inside its handler on purpose, so it is never reported as slow.
+        // A poll for a task run waits inside its handler on purpose, so it is never reported as
+        // slow.
         if node.outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
             self.record_slow_request(&without_unknown_object(node, &outcome), took);
         }
@@ -362,7 +371,8 @@ impl<'r> RequestTracker<'r> {
         record_outcome(node, &Outcome { took, ..outcome });
     }
 
-    /// Derives the outcome's result from the response, and applies the handler's [`OutcomeOverride`].
+    /// Derives the outcome's result from the response, and applies the handler's
+    /// [`OutcomeOverride`].
     fn classify<'t>(
         &self,
         outcome: &mut Outcome<'t>,
@@ -400,7 +410,8 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Gives long polls their own activity, because their outcomes would be lost among those of plain reads.
+    /// Gives long polls their own activity, because their outcomes would be lost among those of
+    /// plain reads.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.kind == "document" {
@@ -470,7 +481,8 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // The slowest calls are those that the client gives up on. Other routes may have waited at its request.
+        // The slowest calls are those that the client gives up on. Other routes may have waited at
+        // its request.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.took = self.started.elapsed();
             if self.node.outcomes.extremes.may_be_slow(outcome.took) {

@@ -1,5 +1,6 @@
-//! The body of an HTTP/2 request, which is read on for a moment after its handler has dropped it. h2 would otherwise
-//! reset the stream after the response, and curl 7.88 loses a response that a reset follows.
+//! The body of an HTTP/2 request, which is read on for a moment after its handler has dropped it.
+//! h2 would otherwise reset the stream after the response, and curl 7.88 loses a response that a
+//! reset follows.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

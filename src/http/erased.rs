@@ -1,7 +1,8 @@
 //! Erases a handler's type before the router gets it.
 //!
-//! axum instantiates its stack of services for each handler type, and the compiler proves in each layer that the
-//! handler's future is `Send`. With one type for all routes, that stack is compiled once.
+//! axum instantiates its stack of services for each handler type, and the compiler proves in each
+//! layer that the handler's future is `Send`. With one type for all routes, that stack is compiled
+//! once.
 
 use std::sync::Arc;
 

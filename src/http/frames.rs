@@ -1,13 +1,15 @@
-//! Counts the HTTP/2 frames that only demand a reply (PING, SETTINGS), because the library answers them without limit.
-//! Past the limit it corrupts one before the library reads it. The library then sends GOAWAY and closes.
+//! Counts the HTTP/2 frames that only demand a reply (PING, SETTINGS), because the library answers
+//! them without limit. Past the limit it corrupts one before the library reads it. The library then
+//! sends GOAWAY and closes.
 
 use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
-/// PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_EVERY` before its connection is closed.
-/// Each costs a reply and requests nothing. A normal client sends one every few seconds. A proxy sends one with each
-/// request that it cancels, which is about 1,300 if it cancels all streams every second. A flood is a hundred thousand.
+/// PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_EVERY` before its
+/// connection is closed. Each costs a reply and requests nothing. A normal client sends one every
+/// few seconds. A proxy sends one with each request that it cancels, which is about 1,300 if it
+/// cancels all streams every second. A flood is a hundred thousand.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
 const H2_CONTROL_FRAMES_EVERY: Duration = Duration::from_secs(10);
 
@@ -19,7 +21,8 @@ const HEAD_BYTES: usize = 9;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 
-/// Set in the frame's stream id. Neither kind belongs to a stream, so this causes a connection error.
+/// Set in the frame's stream id. Neither kind belongs to a stream, so this causes a connection
+/// error.
 const SPOILT: u8 = 1;
 
 /// Follows the bytes of one connection, starting after the preface.

@@ -1,7 +1,8 @@
-//! Checks the boundaries of HTTP/1 requests strictly, to prevent request smuggling. hyper is lenient where RFC 9112
-//! allows: it drops a `Content-Length` beside a `Transfer-Encoding`, merges repeated ones and accepts a bare line feed.
-//! A proxy that is lenient in another way would see other boundaries. This module corrupts an ambiguous request before
-//! hyper reads it, so hyper answers 400 and closes.
+//! Checks the boundaries of HTTP/1 requests strictly, to prevent request smuggling. hyper is
+//! lenient where RFC 9112 allows: it drops a `Content-Length` beside a `Transfer-Encoding`, merges
+//! repeated ones and accepts a bare line feed. A proxy that is lenient in another way would see
+//! other boundaries. This module corrupts an ambiguous request before hyper reads it, so hyper
+//! answers 400 and closes.
 
 /// Bytes kept of a line: more than the longest name and number that matter.
 pub(super) const LINE_BYTES: usize = 64;
@@ -103,7 +104,8 @@ impl Framing {
             Err(Ambiguous)
         };
         if ended.is_err() {
-            // Spare the line ending if possible, because hyper answers only once it has the end of the head.
+            // Spare the line ending if possible, because hyper answers only once it has the end of
+            // the head.
             let at = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 end
             } else {

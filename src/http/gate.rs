@@ -1,6 +1,7 @@
-//! The middleware in front of every handler. It checks the host, identifies the caller, checks its rights, takes a
-//! request slot, and counts the response. It denies by default: a route that is not in the table is not served. The
-//! caller is identified once, for the matched route, in this order: control socket, bearer token, session cookie.
+//! The middleware in front of every handler. It checks the host, identifies the caller, checks its
+//! rights, takes a request slot, and counts the response. It denies by default: a route that is not
+//! in the table is not served. The caller is identified once, for the matched route, in this order:
+//! control socket, bearer token, session cookie.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -32,16 +33,18 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 use ringfort_runtime::telemetry::Operation;
 
-/// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as much as its requests
-/// would.
+/// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as
+/// much as its requests would.
 pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
-/// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this long for the
-/// device's rate limit to admit it.
+/// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this
+/// long for the device's rate limit to admit it.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is up, and few enough for any client's header limit.
+/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is up, and few enough for any
+/// client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// Milliseconds since the node's last contact with the control group. Sent only if that is too long ago.
+/// Milliseconds since the node's last contact with the control group. Sent only if that is too long
+/// ago.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
@@ -53,7 +56,8 @@ pub struct Gate {
     pub table: Table,
 }
 
-/// The middleware's entry point. Checks the host and looks up the route, then admits and runs the request.
+/// The middleware's entry point. Checks the host and looks up the route, then admits and runs the
+/// request.
 pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     // `GET` handlers also serve `HEAD`, but HTTP defines `Range` only for `GET`.
     if request.method() == axum::http::Method::HEAD {
@@ -194,7 +198,8 @@ fn is_rate_limited(problem: &Problem) -> bool {
     problem.status == StatusCode::TOO_MANY_REQUESTS
 }
 
-/// Takes one of the device's permits for waiting requests. Returns `None` if the device has no permit left.
+/// Takes one of the device's permits for waiting requests. Returns `None` if the device has no
+/// permit left.
 fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
     node.fleets
         .share_of(&peer::token(request.headers())?)?
@@ -202,8 +207,8 @@ fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
         .ok()
 }
 
-/// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays to `waited`. Public
-/// routes need no slot, so that a busy node still passes health probes.
+/// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays
+/// to `waited`. Public routes need no slot, so that a busy node still passes health probes.
 async fn admit(
     node: &Node,
     request: &mut Request,
@@ -272,7 +277,8 @@ async fn admit(
 
     request.extensions_mut().insert(caller);
     authorized?;
-    // The machine owner, who uses the control socket, is admitted even when all request slots are taken.
+    // The machine owner, who uses the control socket, is admitted even when all request slots are
+    // taken.
     let is_exempt = route.need == Need::Nothing || peer == Some(Peer::Local);
     Ok(if is_exempt {
         SlotNeed::Exempt
@@ -281,8 +287,8 @@ async fn admit(
     })
 }
 
-/// Authorizes a request that the app sends to its own node. It takes no request slot, because the app engine has its
-/// own limit. Its writes are charged to the device that called the app.
+/// Authorizes a request that the app sends to its own node. It takes no request slot, because the
+/// app engine has its own limit. Its writes are charged to the device that called the app.
 fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
     let NestedCaller(caller) = request
         .extensions_mut()
@@ -291,8 +297,8 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
 
-    // Routes that need `Need::Data` are not marked `stores`, because a device reaches them only through an app. The
-    // handlers of batches and files charge their own bytes.
+    // Routes that need `Need::Data` are not marked `stores`, because a device reaches them only
+    // through an app. The handlers of batches and files charge their own bytes.
     let stores = route.stores || (route.need == Need::Data && route.method != "GET");
     if stores
         && !route.takes_file
@@ -307,7 +313,8 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
     Ok(())
 }
 
-/// If this node is cut off from the control group, reports how stale its copy of tokens and users is.
+/// If this node is cut off from the control group, reports how stale its copy of tokens and users
+/// is.
 fn add_control_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
         // Rounded up, so that the header never understates the age.
@@ -318,8 +325,9 @@ fn add_control_age(node: &Node, response: &mut Response) {
     }
 }
 
-/// Closes the connection, so that the client reconnects through its load balancer. An admitted device also gets the
-/// addresses of other nodes. Other callers do not, because strangers must not learn them.
+/// Closes the connection, so that the client reconnects through its load balancer. An admitted
+/// device also gets the addresses of other nodes. Other callers do not, because strangers must not
+/// learn them.
 fn steer_to_other_nodes(
     node: &Node,
     from: Option<IpAddr>,
@@ -359,8 +367,8 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
         .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
 }
 
-/// Authenticates the caller. A modifying request from a browser session or to a public route must also pass the CSRF
-/// check.
+/// Authenticates the caller. A modifying request from a browser session or to a public route must
+/// also pass the CSRF check.
 fn identify(
     node: &Node,
     request: &Request,
@@ -376,7 +384,8 @@ fn identify(
     let secure = || peer::is_secure(peer, headers);
     let is_change = !request.method().is_safe();
     if need == Need::Nothing {
-        // Public routes need CSRF protection too: another site must not submit a sign-in through a visitor's browser.
+        // Public routes need CSRF protection too: another site must not submit a sign-in through a
+        // visitor's browser.
         if is_change {
             check_origin(request, secure())?;
         }
@@ -407,7 +416,8 @@ fn identify(
         check_origin(request, secure())?;
     }
 
-    // Another origin may link to a page of the console, but neither embed data nor start a download.
+    // Another origin may link to a page of the console, but neither embed data nor start a
+    // download.
     if origin::is_foreign(headers)
         && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/"))
     {
@@ -469,8 +479,8 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
     }
 }
 
-/// Prevents CSRF: a modifying request without a token must come from one of our pages, and its body must be a form or a
-/// JSON document.
+/// Prevents CSRF: a modifying request without a token must come from one of our pages, and its body
+/// must be a form or a JSON document.
 pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
     let cross_origin = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
@@ -485,10 +495,11 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
     Ok(())
 }
 
-/// Adds the default security headers, unless the handler has set them: no type sniffing, no referrer for other sites,
-/// and no caching of private responses.
+/// Adds the default security headers, unless the handler has set them: no type sniffing, no
+/// referrer for other sites, and no caching of private responses.
 pub(super) fn add_security_headers(response: &mut Response, cache: Option<HeaderValue>) {
-    // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the cached one.
+    // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the
+    // cached one.
     let is_cacheable =
         response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
     let cache = if is_cacheable {
@@ -501,8 +512,8 @@ pub(super) fn add_security_headers(response: &mut Response, cache: Option<Header
     headers
         .entry(header::X_CONTENT_TYPE_OPTIONS)
         .or_insert(const { HeaderValue::from_static("nosniff") });
-    // A response with a content security policy needs no default referrer policy: console pages set their own, and
-    // stored values may not load anything.
+    // A response with a content security policy needs no default referrer policy: console pages set
+    // their own, and stored values may not load anything.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers
             .entry(header::REFERRER_POLICY)
@@ -548,8 +559,8 @@ fn no_such_path(gate: &Gate, request: &Request) -> Response {
     response
 }
 
-/// The refusal for a wrong host. It is always the problem document, because an HTML page would run in that host's
-/// origin.
+/// The refusal for a wrong host. It is always the problem document, because an HTML page would run
+/// in that host's origin.
 pub(super) fn wrong_host_response(problem: Problem) -> Response {
     let mut response = problem.into_response();
     add_security_headers(&mut response, None);

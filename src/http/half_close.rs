@@ -1,8 +1,10 @@
-//! Decides what the end of a client's input means while its request runs, for the fast path and for hyper alike.
+//! Decides what the end of a client's input means while its request runs, for the fast path and for
+//! hyper alike.
 //!
-//! A client may close its sending side and still wait for the response (RFC 9112 §9.6), as `nc -N` does. A client that
-//! timed out looks the same, but its waiting write must not replace what it writes next through another node. Only the
-//! timing tells them apart: a half-close follows the request at once.
+//! A client may close its sending side and still wait for the response (RFC 9112 §9.6), as `nc -N`
+//! does. A client that timed out looks the same, but its waiting write must not replace what it
+//! writes next through another node. Only the timing tells them apart: a half-close follows the
+//! request at once.
 
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use ringfort_base::limits::LINGER_TIMEOUT;
 /// Long enough for TCP to resend a lost FIN, and shorter than the usual timeouts of clients.
 const WINDOW: Duration = Duration::from_millis(500);
 
-/// How long the request may still run, if the input ended `silence` after its last byte. `None`: the client gave up.
+/// How long the request may still run, if the input ended `silence` after its last byte. `None`:
+/// the client gave up.
 pub(super) fn patience(silence: Duration) -> Option<Duration> {
     (silence < WINDOW).then_some(LINGER_TIMEOUT)
 }

@@ -1,6 +1,6 @@
-//! Passes listening sockets to the next worker, so no client is refused while another release starts. The listeners
-//! wait inside a socket pair, whose two ends every Ringfort process inherits from the first. The kernel keeps them open
-//! and queues connections meanwhile.
+//! Passes listening sockets to the next worker, so no client is refused while another release
+//! starts. The listeners wait inside a socket pair, whose two ends every Ringfort process inherits
+//! from the first. The kernel keeps them open and queues connections meanwhile.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -52,7 +52,8 @@ impl Pair {
     }
 }
 
-/// Leaves listeners for the next worker. Without a socket pair they close, and that worker binds again.
+/// Leaves listeners for the next worker. Without a socket pair they close, and that worker binds
+/// again.
 pub fn leave(listeners: &[OwnedFd]) {
     let Some(pair) = Pair::inherited() else {
         return;

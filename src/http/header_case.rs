@@ -1,5 +1,5 @@
-//! Spells the headers of a download as nginx and S3 do, because small updaters compare them byte for byte. All others stay
-//! in lower case, which scripts compare in the same way.
+//! Spells the headers of a download as nginx and S3 do, because small updaters compare them byte
+//! for byte. All others stay in lower case, which scripts compare in the same way.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request};
@@ -32,7 +32,8 @@ pub(super) async fn extension() -> &'static Extensions {
         .await
 }
 
-/// hyper's map of spellings is private. It can only be passed on from a message that hyper has parsed.
+/// hyper's map of spellings is private. It can only be passed on from a message that hyper has
+/// parsed.
 async fn parse_sample() -> Option<Extensions> {
     let sample = format!(
         "HTTP/1.1 200 OK\r\n{}\r\n",

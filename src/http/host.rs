@@ -1,7 +1,8 @@
-//! Checks the host of a request, against DNS rebinding. Over TLS the certificate proves the server's identity. Over
-//! plain HTTP a foreign page can point its own name at a loopback address, and the browser then treats this node as
-//! that page's origin. So plain HTTP accepts only addresses, `localhost`, this node's name and the configured `names`.
-//! An attacker's page has none of those.
+//! Checks the host of a request, against DNS rebinding. Over TLS the certificate proves the
+//! server's identity. Over plain HTTP a foreign page can point its own name at a loopback address,
+//! and the browser then treats this node as that page's origin. So plain HTTP accepts only
+//! addresses, `localhost`, this node's name and the configured `names`. An attacker's page has none
+//! of those.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -118,8 +119,8 @@ fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It uses the host that
-/// the gate has checked, or that the certificate proved to the browser.
+/// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It
+/// uses the host that the gate has checked, or that the certificate proved to the browser.
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts
         .extensions
@@ -147,12 +148,14 @@ pub(super) fn plausible<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r 
     (is_plausible(host) && fits_into_url(host)).then_some(host)
 }
 
-/// An app fails if it cannot parse the URL of its request. The parser is slow, so the usual address skips it.
+/// An app fails if it cannot parse the URL of its request. The parser is slow, so the usual address
+/// skips it.
 fn fits_into_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }
 
-/// Whether the text looks like a host. It comes from the client, and is inserted into pages and scripts.
+/// Whether the text looks like a host. It comes from the client, and is inserted into pages and
+/// scripts.
 fn is_plausible(host: &str) -> bool {
     let letter = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')

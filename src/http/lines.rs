@@ -36,8 +36,8 @@ pub fn are_wanted(headers: &HeaderMap) -> bool {
     headers.get(header::ACCEPT).is_some_and(accepts)
 }
 
-/// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is not stored, and
-/// finally `report` or `problem`. A client that disconnects ends the job.
+/// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is
+/// not stored, and finally `report` or `problem`. A client that disconnects ends the job.
 pub fn tell<R, F>(run: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static) -> Response
 where
     R: Serialize + Send,

@@ -1,6 +1,7 @@
-//! A lingering close lets a client read the response to a request that was not read in full, such as an oversized one.
-//! After an immediate close the kernel would send a reset, and the response would be lost (RFC 9112 §9.6). This module
-//! also sets deadlines for the first bytes and for each request head, and answers malformed requests.
+//! A lingering close lets a client read the response to a request that was not read in full, such
+//! as an oversized one. After an immediate close the kernel would send a reset, and the response
+//! would be lost (RFC 9112 §9.6). This module also sets deadlines for the first bytes and for each
+//! request head, and answers malformed requests.
 
 use std::future::Future;
 use std::io;
@@ -34,8 +35,8 @@ enum Protocol {
     Http2,
 }
 
-/// A stream with deadlines for its first bytes and for each HTTP/1 request head. It lingers on shutdown, unless the
-/// node is stopping.
+/// A stream with deadlines for its first bytes and for each HTTP/1 request head. It lingers on
+/// shutdown, unless the node is stopping.
 pub struct Lingering<S> {
     stream: S,
     /// Bytes that were already read from the stream.
@@ -44,8 +45,8 @@ pub struct Lingering<S> {
     framing: Framing,
     frames: Frames,
     connection: Arc<OpenConnection>,
-    /// The deadline for the current request head. hyper has a single limit for a head and the idle time before it, and
-    /// none until it knows the protocol.
+    /// The deadline for the current request head. hyper has a single limit for a head and the idle
+    /// time before it, and none until it knows the protocol.
     head_until: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
@@ -125,7 +126,8 @@ impl<S> Lingering<S> {
         }
     }
 
-    /// Whether a client whose input has ended still waits for its response ([`half_close`]). hyper would give up at once.
+    /// Whether a client whose input has ended still waits for its response ([`half_close`]). hyper
+    /// would give up at once.
     fn awaits_answer(&mut self, context: &mut Context<'_>) -> bool {
         if self.speaks == Protocol::Http1 && self.connection.is_sending() {
             // hyper would drop the rest of the response. If the client is gone, the write fails.
@@ -193,7 +195,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Lingering<S> {
-    /// Replaces a refusal that hyper generated with one that has a problem document. hyper writes nothing after it.
+    /// Replaces a refusal that hyper generated with one that has a problem document. hyper writes
+    /// nothing after it.
     fn takes_over(&mut self, answer: &[u8]) -> bool {
         // The bytes of a value may look like a refusal, so no other response may be in progress.
         if !malformed::may_be_refusal(answer)

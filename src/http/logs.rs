@@ -67,7 +67,8 @@ pub fn read_by(
     })
 }
 
-/// Finds a node by id or name. `None` for `all`. Removed nodes count too, because their last lines may be of interest.
+/// Finds a node by id or name. `None` for `all`. Removed nodes count too, because their last lines
+/// may be of interest.
 pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem> {
     let Some(named) = named.filter(|named| *named != "all") else {
         return Ok(None);

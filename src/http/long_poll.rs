@@ -1,5 +1,6 @@
-//! A request that waits for a change holds no request slot, or a thousand devices would block the node. Its handler returns
-//! a placeholder. The gate then releases the slot, and waits for the real response.
+//! A request that waits for a change holds no request slot, or a thousand devices would block the
+//! node. Its handler returns a placeholder. The gate then releases the slot, and waits for the real
+//! response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,9 @@ const PLACEHOLDER: StatusCode = StatusCode::PROCESSING;
 #[derive(Clone)]
 struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 
-/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a twentieth is taken off,
-/// so that devices that came together do not return together. An invalid or too long `?wait=` is a 422.
+/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a
+/// twentieth is taken off, so that devices that came together do not return together. An invalid or
+/// too long `?wait=` is a 422.
 pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let out_of_range =
         |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
@@ -61,8 +63,9 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
         .ok()
 }
 
-/// Answers with `later`. If too many requests already wait, or this node sends devices away, it answers with `now` and
-/// asks the client to pause. A device that has used up its own share is refused.
+/// Answers with `later`. If too many requests already wait, or this node sends devices away, it
+/// answers with `now` and asks the client to pause. A device that has used up its own share is
+/// refused.
 pub fn answer(
     node: &Node,
     caller: &Caller,

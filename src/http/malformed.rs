@@ -1,5 +1,5 @@
-//! Adds the usual problem document to the response for a malformed request. hyper rejects those before the gate, with
-//! an empty body.
+//! Adds the usual problem document to the response for a malformed request. hyper rejects those
+//! before the gate, with an empty body.
 
 use axum::http::StatusCode;
 
@@ -15,8 +15,8 @@ pub(super) fn may_be_refusal(answer: &[u8]) -> bool {
     answer.get(9) == Some(&b'4') && answer.starts_with(b"HTTP/1.")
 }
 
-/// Adds a problem document to hyper's own refusal. `None` for any other bytes. `is_ambiguous` is the verdict of
-/// `framing`.
+/// Adds a problem document to hyper's own refusal. `None` for any other bytes. `is_ambiguous` is
+/// the verdict of `framing`.
 pub(super) fn explain(answer: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
     let head = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
     let (begin, end) = head.split_once("\r\ncontent-length: 0")?;

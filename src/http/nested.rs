@@ -1,5 +1,5 @@
-//! Serves nested requests: those that the app sends to its own node. They go through the same access checks and
-//! handlers as external API requests.
+//! Serves nested requests: those that the app sends to its own node. They go through the same
+//! access checks and handlers as external API requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::served::Served;
 use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
 use ringfort_features::queues::nested::JobRun;
 
-/// Builds the callback through which the app engine sends its requests. Responses are limited in time and size.
+/// Builds the callback through which the app engine sends its requests. Responses are limited in
+/// time and size.
 pub fn api(served: Served) -> Api {
     let served = Arc::new(served);
     Arc::new(move |request| {
@@ -31,8 +32,9 @@ pub fn api(served: Served) -> Api {
                 )
             };
 
-            // A queue job's request gets a longer timeout, so that a slow object method times out first. Only that
-            // failure uses up one of the job's tries; without it the job would be retried forever.
+            // A queue job's request gets a longer timeout, so that a slow object method times out
+            // first. Only that failure uses up one of the job's tries; without it the job would be
+            // retried forever.
             let limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {

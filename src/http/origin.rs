@@ -1,19 +1,21 @@
-//! Checks that a request comes from one of our own pages. A browser sends the session cookie with requests from foreign
-//! pages too. `Sec-Fetch-Site` or `Origin` names the source, and no page can change them.
+//! Checks that a request comes from one of our own pages. A browser sends the session cookie with
+//! requests from foreign pages too. `Sec-Fetch-Site` or `Origin` names the source, and no page can
+//! change them.
 
 use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The media types that our pages send. `text/plain` is absent because a foreign form can send it without a preflight.
+/// The media types that our pages send. `text/plain` is absent because a foreign form can send it
+/// without a preflight.
 const FORMS: [&str; 3] = [
     "application/x-www-form-urlencoded",
     "multipart/form-data",
     "application/json",
 ];
 
-/// Whether the browser reports that a page with the same scheme, host and port sent the request. False if it reports
-/// nothing.
+/// Whether the browser reports that a page with the same scheme, host and port sent the request.
+/// False if it reports nothing.
 pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     let mut said = headers.get_all(SEC_FETCH_SITE).iter();
     if let Some(site) = said.next() {
@@ -29,8 +31,8 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     matches!((there, host), (Some((said, at)), Some(host)) if said == scheme && at.eq_ignore_ascii_case(host))
 }
 
-/// Whether the browser reports that a page of another origin has sent the request. The app's pages are such an origin,
-/// and `SameSite` does not keep the session cookie from their requests.
+/// Whether the browser reports that a page of another origin has sent the request. The app's pages
+/// are such an origin, and `SameSite` does not keep the session cookie from their requests.
 pub fn is_foreign(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)
@@ -38,7 +40,8 @@ pub fn is_foreign(headers: &HeaderMap) -> bool {
         .any(|site| site != "same-origin" && site != "none")
 }
 
-/// Whether the response replaces a whole tab, so that the page which has sent the request cannot use it.
+/// Whether the response replaces a whole tab, so that the page which has sent the request cannot
+/// use it.
 pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
     headers
         .get("sec-fetch-dest")

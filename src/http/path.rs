@@ -1,5 +1,6 @@
-//! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes: `%2F` in a key is a
-//! slash, `%FF` is a byte, and `..` is two dots. A malformed name is a 400, and a key that is too long is a 414.
+//! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes:
+//! `%2F` in a key is a slash, `%FF` is a byte, and `..` is two dots. A malformed name is a 400, and
+//! a key that is too long is a 414.
 
 use axum::http::Uri;
 use percent_encoding::percent_decode_str;
@@ -17,16 +18,16 @@ pub const OBJECT_CALL: &str = "/v1/app/call";
 pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
 const WHERE_PREFIX: &str = "/v1/where/";
 
-/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and works without the
-/// router.
+/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and
+/// works without the router.
 #[derive(Debug, Clone, Copy)]
 pub struct Param {
     index: usize,
 }
 
 impl Param {
-    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for longer paths that
-    /// begin with the pattern.
+    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for
+    /// longer paths that begin with the pattern.
     ///
     /// # Panics
     /// If the pattern does not end with a parameter. For a constant, that fails the build.
@@ -99,7 +100,8 @@ fn segment(path: &str, index: usize) -> Result<String, Problem> {
     )
 }
 
-/// Percent-decodes once. A `%` without two hexadecimal digits is refused rather than taken literally.
+/// Percent-decodes once. A `%` without two hexadecimal digits is refused rather than taken
+/// literally.
 pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     if !text.as_bytes().contains(&b'%') {
         return Ok(text.as_bytes().to_vec());

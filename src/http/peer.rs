@@ -43,7 +43,8 @@ impl Peer {
     }
 }
 
-/// The address of the client, which may be behind one of `web_proxies`. `None` for the control socket.
+/// The address of the client, which may be behind one of `web_proxies`. `None` for the control
+/// socket.
 pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     let peer = request.extensions().get::<Peer>()?.ip()?;
     if !request.headers().contains_key(FORWARDED_FOR) {
@@ -56,7 +57,8 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     ))
 }
 
-/// Whether a program on this machine has sent the request itself. A proxy here passes on the requests of strangers.
+/// Whether a program on this machine has sent the request itself. A proxy here passes on the
+/// requests of strangers.
 pub fn is_local(request: &Request) -> bool {
     let is_forwarded = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")
@@ -69,7 +71,8 @@ pub fn is_local(request: &Request) -> bool {
         && !request.headers().keys().any(is_forwarded)
 }
 
-/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
+/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have
+/// written the rest.
 fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
     let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
     let mut hops = lines
@@ -117,8 +120,8 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// The bearer token, or a fleet token as the Basic password of any user. Browsers repeat a Basic login by themselves, so
-/// tokens with more rights are not accepted there.
+/// The bearer token, or a fleet token as the Basic password of any user. Browsers repeat a Basic
+/// login by themselves, so tokens with more rights are not accepted there.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     bearer(headers).map(Cow::Borrowed).or_else(|| {
         let login = codec::from_base64(credentials(headers, "basic")?)?;

@@ -1,4 +1,5 @@
-//! Refusals as RFC 9457 problem documents: a stable code for programs, a sentence for people, a request id for both.
+//! Refusals as RFC 9457 problem documents: a stable code for programs, a sentence for people, a
+//! request id for both.
 
 use std::borrow::Cow;
 
@@ -42,9 +43,11 @@ pub struct Problem {
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
-    /// Further members of the document (RFC 9457 §3.2). Boxed, because most handlers return this type.
+    /// Further members of the document (RFC 9457 §3.2). Boxed, because most handlers return this
+    /// type.
     pub members: Option<Box<Map<String, Value>>>,
-    /// The parameter or field of the request that is at fault. The console shows the detail beside it.
+    /// The parameter or field of the request that is at fault. The console shows the detail beside
+    /// it.
     pub field: Option<Box<str>>,
 }
 
@@ -67,7 +70,8 @@ pub struct ProblemDocument {
     pub members: Map<String, Value>,
 }
 
-/// A detail may quote the request, which may have megabytes. Its end says what happened and what to do.
+/// A detail may quote the request, which may have megabytes. Its end says what happened and what to
+/// do.
 fn shortened(detail: String) -> String {
     const END_BYTES: usize = 4096;
     if detail.len() <= 2 * END_BYTES {
@@ -99,7 +103,8 @@ impl Problem {
         }
     }
 
-    /// Lets the detail into support bundles. It must hold only numbers, constants and names that the cluster defines.
+    /// Lets the detail into support bundles. It must hold only numbers, constants and names that
+    /// the cluster defines.
     #[must_use]
     pub fn quoting_nothing(self) -> Self {
         Self {
@@ -189,7 +194,8 @@ impl IntoResponse for Problem {
         if self.code == METHOD_FAILED {
             "a method of the app failed".clone_into(&mut self.detail);
         }
-        // The rescue console refuses every device. A line for each would push the cause of the crash out of the log.
+        // The rescue console refuses every device. A line for each would push the cause of the
+        // crash out of the log.
         if self.status.is_server_error() && self.code != IN_RESCUE {
             tracing::warn!(
                 request_id,

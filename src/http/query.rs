@@ -1,4 +1,5 @@
-//! Parses query parameters. Unknown names are refused, so that a typo gives an error and not a silent default.
+//! Parses query parameters. Unknown names are refused, so that a typo gives an error and not a
+//! silent default.
 
 use axum::http::Uri;
 

@@ -1,5 +1,6 @@
-//! The fast path of a connection. It answers [`simple`] requests for values with one read and one write, without hyper.
-//! At the first request that is not simple, hyper takes over the connection and all unprocessed bytes.
+//! The fast path of a connection. It answers [`simple`] requests for values with one read and one
+//! write, without hyper. At the first request that is not simple, hyper takes over the connection
+//! and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -97,7 +98,8 @@ where
             let mut response = tokio::select! {
                 biased;
                 response = conversation.answer(request) => response?,
-                // A write that still waits must not replace what its client writes next through another node.
+                // A write that still waits must not replace what its client writes next through
+                // another node.
                 () = closed(stream, &mut came) => return Ok(true),
             };
             if *stopped.borrow() {
@@ -134,7 +136,8 @@ async fn read<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) -> io::
     .await
 }
 
-/// Returns when the client no longer waits for the response. A client that has sent its next request still waits.
+/// Returns when the client no longer waits for the response. A client that has sent its next
+/// request still waits.
 async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
     if !came.is_empty() {
         return std::future::pending().await;

@@ -1,5 +1,6 @@
-//! Decides which bytes a `GET` with `Range` and `If-Range` gets (RFC 9110 §13.1.5 and §14). A server may ignore a range, and
-//! this one does so for several ranges, other units and invalid syntax.
+//! Decides which bytes a `GET` with `Range` and `If-Range` gets (RFC 9110 §13.1.5 and §14). A
+//! server may ignore a range, and this one does so for several ranges, other units and invalid
+//! syntax.
 
 use std::ops::Range;
 

@@ -1,5 +1,6 @@
-//! Enforces tokens that are limited to part of the data. Each route declares which data its URL names. The check runs
-//! before the body is read and the handler starts. A route that declares nothing is closed to limited tokens.
+//! Enforces tokens that are limited to part of the data. Each route declares which data its URL
+//! names. The check runs before the body is read and the handler starts. A route that declares
+//! nothing is closed to limited tokens.
 
 use axum::http::Uri;
 use ringfort_proto::access::fleet::Target;
@@ -35,12 +36,13 @@ pub enum Touches {
     Document,
     /// The sink in the path.
     Sink,
-    /// Several things that the URL does not name. The handler checks each with [`Caller`]. A token for sinks reaches
-    /// none.
+    /// Several things that the URL does not name. The handler checks each with [`Caller`]. A token
+    /// for sinks reaches none.
     Each,
 }
 
-/// Refuses a request outside the caller's areas with a 403. A URL that names no valid data is a 400 or 414.
+/// Refuses a request outside the caller's areas with a 403. A URL that names no valid data is a 400
+/// or 414.
 pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result<(), Problem> {
     if !caller.is_limited() {
         return Ok(());
@@ -114,7 +116,8 @@ pub(super) fn check_rows_in_path(
     check_rows(node, caller, need, &path::RESOURCE.extract(uri)?)
 }
 
-/// Objects and jobs are stored as values. That must not let a device pass the app's handler, or read delayed jobs.
+/// Objects and jobs are stored as values. That must not let a device pass the app's handler, or
+/// read delayed jobs.
 pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Result<(), Problem> {
     let state = node.control.state();
     let Some(bucket) = state.buckets.get(name) else {
@@ -134,7 +137,8 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
-        // A row has the results of other callers' calls. A token that names the bucket was meant to read it.
+        // A row has the results of other callers' calls. A token that names the bucket was meant to
+        // read it.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {

@@ -1,5 +1,6 @@
-//! The gate of the rescue console uses the same listeners and checks as a node's: host, caller and access. It knows
-//! only operators. It refuses all other routes of a node, with a message that says where to go.
+//! The gate of the rescue console uses the same listeners and checks as a node's: host, caller and
+//! access. It knows only operators. It refuses all other routes of a node, with a message that says
+//! where to go.
 
 use std::sync::Arc;
 
@@ -40,7 +41,8 @@ struct Gate {
     elsewhere: Refuse,
 }
 
-/// Joins the route sets into one router behind the gate. The last set answers browsers for unknown routes.
+/// Joins the route sets into one router behind the gate. The last set answers browsers for unknown
+/// routes.
 pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     let rows = sets
         .iter()
@@ -94,7 +96,8 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
     response
 }
 
-/// Checks the caller's rights. The caller is attached to the request even on a refusal, for the error page.
+/// Checks the caller's rights. The caller is attached to the request even on a refusal, for the
+/// error page.
 fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
     let caller = identify(rescue, request, need)?;
     let enough = caller.may(need);

@@ -1,5 +1,5 @@
-//! The route table gives each route its handler, required access, metric and summary. The API and the console each
-//! supply rows and an error format.
+//! The route table gives each route its handler, required access, metric and summary. The API and
+//! the console each supply rows and an error format.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-/// One route of the table. `S` is the state that its handler receives: a node, or the state of the rescue console.
+/// One route of the table. `S` is the state that its handler receives: a node, or the state of the
+/// rescue console.
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// `GET` also serves `HEAD`.
@@ -47,7 +48,8 @@ pub struct Route<S: 'static = Node> {
 /// A handler that is called without the router, after the gate has admitted the request.
 pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
+/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span
+/// several segments.
 const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
@@ -184,7 +186,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         }
     }
 
-    /// Declares which data the route touches, which opens it to callers that are limited to part of the data.
+    /// Declares which data the route touches, which opens it to callers that are limited to part of
+    /// the data.
     #[must_use]
     pub fn touching(self, touches: Touches) -> Self {
         Self { touches, ..self }
@@ -197,7 +200,8 @@ pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<
     })
 }
 
-/// The parts of a request that are needed to render its error response when the middleware refuses it.
+/// The parts of a request that are needed to render its error response when the middleware refuses
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
@@ -232,10 +236,12 @@ impl RefusedRequest {
     }
 }
 
-/// Renders an error from the middleware in the format of one [`RouteSet`], such as JSON or an HTML page.
+/// Renders an error from the middleware in the format of one [`RouteSet`], such as JSON or an HTML
+/// page.
 pub type RefusalRenderer = fn(&Node, Problem, &RefusedRequest) -> Response;
 
-/// Renders every refusal as an RFC 9457 problem document, which is what devices and programs expect.
+/// Renders every refusal as an RFC 9457 problem document, which is what devices and programs
+/// expect.
 pub fn refuse_as_json(_node: &Node, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
@@ -246,7 +252,8 @@ pub struct RouteSet {
     /// Adds the middleware that all its handlers share.
     pub layers: fn(&Node, Router<Node>) -> Router<Node>,
     pub refuse: RefusalRenderer,
-    /// This set renders the 404 for unknown paths below this prefix. The set with the longest matching prefix wins.
+    /// This set renders the 404 for unknown paths below this prefix. The set with the longest
+    /// matching prefix wins.
     pub under: &'static str,
 }
 

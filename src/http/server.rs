@@ -1,5 +1,6 @@
-//! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks HTTP/1.1 and HTTP/2
-//! over TLS, and without TLS on loopback addresses and the local control socket.
+//! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks
+//! HTTP/1.1 and HTTP/2 over TLS, and without TLS on loopback addresses and the local control
+//! socket.
 
 mod web_port;
 
@@ -49,27 +50,29 @@ use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// Bytes that the kernel holds for one connection before it can send them, plus up to one packet of as many. A thousand
-/// stalled readers then hold 128 MiB instead of the default 4 GiB. A small send buffer would also slow fast readers.
+/// Bytes that the kernel holds for one connection before it can send them, plus up to one packet of
+/// as many. A thousand stalled readers then hold 128 MiB instead of the default 4 GiB. A small send
+/// buffer would also slow fast readers.
 const UNSENT_BYTES: u32 = 64 * 1024;
 /// The accept backlog, sized for the connections that arrive while a burst is handled.
 const LISTEN_QUEUE: u32 = 4096;
 
 /// HTTP/2 streams of one connection.
 const H2_STREAMS_MAX: u32 = 128;
-/// HTTP/2 streams that a client may open and reset before they are served. Beyond that its connection is closed. A
-/// normal client that gives up has only a few.
+/// HTTP/2 streams that a client may open and reset before they are served. Beyond that its
+/// connection is closed. A normal client that gives up has only a few.
 const H2_RESETS_MAX: usize = 16;
-/// HTTP/2 streams that may be reset for a client error before the connection is closed. The remains of an upload that
-/// was refused early count too, so a normal connection reaches hundreds over days. Each costs an attacker as much as a
-/// request.
+/// HTTP/2 streams that may be reset for a client error before the connection is closed. The remains
+/// of an upload that was refused early count too, so a normal connection reaches hundreds over
+/// days. Each costs an attacker as much as a request.
 const H2_ERRORS_MAX: usize = 1024;
 /// Bytes that one HTTP/2 stream, and one HTTP/2 connection, may send ahead of being read.
 const H2_STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 /// See [`H2_STREAM_WINDOW_BYTES`].
 const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
-/// The pause after a failed `accept`, for example with too many open files. Retrying at once would only spin.
+/// The pause after a failed `accept`, for example with too many open files. Retrying at once would
+/// only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Bound listeners, not yet served.
 pub struct Listeners {
@@ -107,8 +110,9 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// Binds all addresses and the control socket. Fails at the first address that cannot be bound, or that needs HTTPS
-/// without `tls`. A failure of the control socket is only a warning, and the node serves without it.
+/// Binds all addresses and the control socket. Fails at the first address that cannot be bound, or
+/// that needs HTTPS without `tls`. A failure of the control socket is only a warning, and the node
+/// serves without it.
 pub async fn bind(
     addresses: &[Listen],
     tls: Option<&Tls>,
@@ -170,7 +174,8 @@ fn inherit_or_bind(
     Ok(listener)
 }
 
-/// Whether an inherited listener matches a configured address. Port 0 keeps the port that the system chose before.
+/// Whether an inherited listener matches a configured address. Port 0 keeps the port that the
+/// system chose before.
 fn is_meant(wanted: SocketAddr, there: SocketAddr) -> bool {
     wanted.ip() == there.ip() && (wanted.port() == 0 || wanted.port() == there.port())
 }
@@ -193,14 +198,15 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
     {
-        // A service manager creates this directory, but a manual start has none. Only the owner can use the socket in
-        // it.
+        // A service manager creates this directory, but a manual start has none. Only the owner can
+        // use the socket in it.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
     }
 
     let address = SocketPath::new(path)?;
     match std::fs::symlink_metadata(path) {
-        // A socket that nobody listens on was left by a process that is gone; anything else is not ours to remove.
+        // A socket that nobody listens on was left by a process that is gone; anything else is not
+        // ours to remove.
         Ok(there) if there.file_type().is_socket() => {
             match std::os::unix::net::UnixStream::connect(&address) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -257,8 +263,8 @@ impl Listeners {
             .collect()
     }
 
-    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish. Connections that are
-    /// refused before their first request are reported to `node`.
+    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish.
+    /// Connections that are refused before their first request are reported to `node`.
     pub async fn serve(
         self,
         served: impl Into<Served>,
@@ -281,7 +287,8 @@ impl Listeners {
             ..server.clone()
         };
 
-        // Before the other listeners, so that a node which reports that it is ready also serves the pages.
+        // Before the other listeners, so that a node which reports that it is ready also serves the
+        // pages.
         let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
         let mut accepting =
             Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
@@ -418,7 +425,8 @@ impl Server {
         }
     }
 
-    /// The handshake runs in the connection's own task, so a slow one holds a slot but delays nobody.
+    /// The handshake runs in the connection's own task, so a slow one holds a slot but delays
+    /// nobody.
     async fn converse_tls(
         self,
         stream: TcpStream,
@@ -456,7 +464,8 @@ impl Server {
             standstills: pulse::standstills(),
         };
         let mut stream = stream;
-        // Everything after the fast path is boxed, so that an idle connection does not pay for its size.
+        // Everything after the fast path is boxed, so that an idle connection does not pay for its
+        // size.
         match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => {
                 Box::pin(Self::converse_by_library(
@@ -507,8 +516,8 @@ impl Server {
             });
 
             conversation.answer(request).map_ok(move |mut response| {
-                // hyper closes the connection after an unread body, but may decide that after it has sent the head. The
-                // client would then lose its next request.
+                // hyper closes the connection after an unread body, but may decide that after it
+                // has sent the head. The client would then lose its next request.
                 if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                     response
                         .headers_mut()
@@ -557,10 +566,11 @@ fn builder() -> auto::Builder<CorkingExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's counts idle time between requests as
-        // part of a head.
+        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's counts idle time
+        // between requests as part of a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
-        // No `pipeline_flush`: with it hyper 1.12 never sends the 400 or 431 for a head that it cannot read.
+        // No `pipeline_flush`: with it hyper 1.12 never sends the 400 or 431 for a head that it
+        // cannot read.
         .max_buf_size(HEAD_BYTES_MAX);
     builder
         .http2()

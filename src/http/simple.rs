@@ -1,6 +1,6 @@
-//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, a queue or the app, has arrived in full,
-//! and has no header that changes how the connection continues. Everything else is left to hyper, which also refuses
-//! malformed requests.
+//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, a
+//! queue or the app, has arrived in full, and has no header that changes how the connection
+//! continues. Everything else is left to hyper, which also refuses malformed requests.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -56,7 +56,8 @@ fn take_any_path(came: &mut BytesMut) -> Option<Request> {
     Some(request)
 }
 
-/// The length of the head. `None` if it has not ended, or has a bare line feed, which the parser would take for a line end.
+/// The length of the head. `None` if it has not ended, or has a bare line feed, which the parser
+/// would take for a line end.
 fn head_bytes(came: &[u8]) -> Option<usize> {
     let mut last_four = 0_u32;
     let mut rest = came;

@@ -21,8 +21,8 @@ pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
     Ok(name)
 }
 
-/// For actions that need the `data` scope besides the `operate` of their route. Fails with a 403, or with a 404 if
-/// there is no such sink.
+/// For actions that need the `data` scope besides the `operate` of their route. Fails with a 403,
+/// or with a 404 if there is no such sink.
 pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
         node.sinks.view(name, false).await?;
@@ -41,8 +41,9 @@ fn period(field: &str, text: &str) -> Result<Period, Problem> {
         .ok_or_else(|| Problem::unprocessable("out_of_range", wrong()).in_field(field))
 }
 
-/// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it starts 24 hours before
-/// `to` or now. Fails with a 422 for an invalid time, or for ends in the wrong order.
+/// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it
+/// starts 24 hours before `to` or now. Fails with a 422 for an invalid time, or for ends in the
+/// wrong order.
 pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
     let to_ms = to
         .map(|to| period("to", to))

@@ -1,5 +1,5 @@
-//! TLS handshakes, with a deadline and a replaceable certificate. A new certificate applies from the next handshake on,
-//! and open connections continue.
+//! TLS handshakes, with a deadline and a replaceable certificate. A new certificate applies from
+//! the next handshake on, and open connections continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,8 @@ const RECORD_HEADER_BYTES: usize = 5;
 /// Tells a browser to use only TLS for a year.
 pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
-/// A client that sends plain HTTP here may already have exposed its token. A redirect would only hide that.
+/// A client that sends plain HTTP here may already have exposed its token. A redirect would only
+/// hide that.
 const PLAIN_HTTP: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
 
@@ -46,8 +47,9 @@ struct Configs {
 }
 
 impl Configs {
-    /// AES-128 comes with SHA-256, which processors have in hardware. Most clients would choose AES-256 with the slower
-    /// SHA-384. A client that prefers ChaCha20 has no AES hardware, and keeps its choice.
+    /// AES-128 comes with SHA-256, which processors have in hardware. Most clients would choose
+    /// AES-256 with the slower SHA-384. A client that prefers ChaCha20 has no AES hardware, and
+    /// keeps its choice.
     fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
         let known = &self.by_client.crypto_provider().cipher_suites;
         let first = offered
@@ -62,7 +64,8 @@ impl Configs {
 }
 
 impl Tls {
-    /// `record_bytes` limits the content of one TLS record. Fails if there is no randomness for session tickets.
+    /// `record_bytes` limits the content of one TLS record. Fails if there is no randomness for
+    /// session tickets.
     pub fn new(
         certificate: Arc<CertifiedKey>,
         record_bytes: Option<usize>,
@@ -74,8 +77,8 @@ impl Tls {
         )?))))
     }
 
-    /// Presents this certificate from the next handshake on. Earlier sessions are not resumed. After an error the
-    /// previous certificate stays.
+    /// Presents this certificate from the next handshake on. Earlier sessions are not resumed.
+    /// After an error the previous certificate stays.
     pub fn show(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
         let fragment_bytes = self.0.read().by_client.max_fragment_size;
         let config = configure(certificate, fragment_bytes)?;
@@ -83,8 +86,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Runs the handshake. The error has no reason if the client disconnects or is too slow, or if the node is
-    /// stopping.
+    /// Runs the handshake. The error has no reason if the client disconnects or is too slow, or if
+    /// the node is stopping.
     pub(super) async fn handshake(
         &self,
         stream: TcpStream,
@@ -134,8 +137,8 @@ impl Tls {
     }
 }
 
-/// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by ticket, so that
-/// millions of returning devices cost no memory here.
+/// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by
+/// ticket, so that millions of returning devices cost no memory here.
 fn configure(
     certificate: Arc<CertifiedKey>,
     fragment_bytes: Option<usize>,
@@ -166,7 +169,8 @@ fn configure(
     })
 }
 
-/// Sends a short refusal to a client that speaks plain HTTP on this port, and closes the connection.
+/// Sends a short refusal to a client that speaks plain HTTP on this port, and closes the
+/// connection.
 async fn refuse_plain(
     stream: TcpStream,
     connection: Arc<OpenConnection>,

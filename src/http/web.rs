@@ -1,5 +1,5 @@
-//! Serves the port of the app's pages: their files, `/app/`, and the way to the console's sign-in. It is an origin of its
-//! own, with neither the console nor `/v1` (ADR 51).
+//! Serves the port of the app's pages: their files, `/app/`, and the way to the console's sign-in.
+//! It is an origin of its own, with neither the console nor `/v1` (ADR 51).
 
 mod files;
 pub mod sign_in;
@@ -69,7 +69,8 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 
     node.web.count_refusal();
-    // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is routine.
+    // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is
+    // routine.
     let is_shut_out = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !shows_response(request);
@@ -107,7 +108,8 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
         return Box::pin(sign_in::respond(node, request)).await;
     }
 
-    // The browser may have its page from a node that has switched to a new version a moment earlier.
+    // The browser may have its page from a node that has switched to a new version a moment
+    // earlier.
     let is_navigation = is_navigation(request);
     let knows_path = |pages: &Pages| {
         is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing)
@@ -183,7 +185,8 @@ async fn call_handler(
     Ok(response)
 }
 
-/// On a public path, a request that may not act for a user is a visitor's. A webhook and a foreign form are such requests.
+/// On a public path, a request that may not act for a user is a visitor's. A webhook and a foreign
+/// form are such requests.
 fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
     match sign_in::authorize(node, request) {
         Ok(caller) => {

@@ -1,5 +1,5 @@
-//! Checks in with the vendor: posts or mails the summary, or reads the list of releases. One machine does that for the
-//! cluster.
+//! Checks in with the vendor: posts or mails the summary, or reads the list of releases. One
+//! machine does that for the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ const TICK: Duration = Duration::from_secs(2);
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
 const SPACING_MS: u64 = 60_000;
 const MAIL_SPACING_MS: u64 = 3_600_000;
-/// No mail leaves and the list is not read this soon after a start, so that restarts do not multiply them.
+/// No mail leaves and the list is not read this soon after a start, so that restarts do not
+/// multiply them.
 const DAILY_FIRST_MS: u64 = 10 * 60_000;
 
 /// What the vendor should learn before the next regular check-in.
@@ -118,8 +119,8 @@ impl Hub {
         result.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}")))
     }
 
-    /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the hub must not take
-    /// it for the trial of an offer.
+    /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the
+    /// hub must not take it for the trial of an offer.
     pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
         let result = self
             .contact_server(
@@ -137,7 +138,8 @@ impl Hub {
         result.map(drop)
     }
 
-    /// Asks again what the update window may install. Otherwise the hub could respond with a version that is on trial.
+    /// Asks again what the update window may install. Otherwise the hub could respond with a
+    /// version that is on trial.
     pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, String> {
         self.contact_server(
             &self.configuration.now(),
@@ -249,7 +251,8 @@ impl Hub {
             .record_check_in(Route::Server, result.clone().err());
 
         if let Ok(mut offers) = result {
-            // The hub sends a skipped offer only for the banner, and has not chosen this site for its trial.
+            // The hub sends a skipped offer only for the banner, and has not chosen this site for
+            // its trial.
             offers.retain(|offer| installs_now && !skipped.contains(&offer.id));
             self.act_in_background(offers);
         }
@@ -434,7 +437,8 @@ impl Hub {
     }
 }
 
-/// Whether check-ins go the same way with both settings. After an admin's fix, the next one must not wait for a backoff.
+/// Whether check-ins go the same way with both settings. After an admin's fix, the next one must
+/// not wait for a backoff.
 fn is_same_route(one: &Settings, other: &Settings) -> bool {
     (&one.hub.client, &one.hub.mail_to, &one.vendor)
         == (&other.hub.client, &other.hub.mail_to, &other.vendor)

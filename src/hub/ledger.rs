@@ -1,5 +1,6 @@
-//! Holds the requests and offers, and the result of this machine's last check-in. Support is needed most when the
-//! cluster has no majority, so a change that the control group cannot take stays in memory until it can.
+//! Holds the requests and offers, and the result of this machine's last check-in. Support is needed
+//! most when the cluster has no majority, so a change that the control group cannot take stays in
+//! memory until it can.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +28,8 @@ use ringfort_runtime::telemetry::Gauge;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Twice the requests of a day, each with its decision.
 const UNSAVED_MAX: usize = 64;
-/// Check-ins must fail for this many intervals to raise the alarm. A vendor's brief outage is no concern of a site.
+/// Check-ins must fail for this many intervals to raise the alarm. A vendor's brief outage is no
+/// concern of a site.
 const ALARM_INTERVALS: u32 = 4;
 
 /// A machine's last check-in. It travels between nodes as JSON.
@@ -67,7 +69,8 @@ pub(crate) struct OfferRefusal {
     pub(crate) offer: Offer,
     pub(crate) at_ms: u64,
     pub(crate) why: String,
-    /// Set if the file is valid, but an admin must install it: the app's revision for which that holds.
+    /// Set if the file is valid, but an admin must install it: the app's revision for which that
+    /// holds.
     pub(crate) needs_admin_at: Option<u64>,
 }
 
@@ -115,7 +118,8 @@ impl Ledger {
         }
     }
 
-    /// The state with this machine's unsaved changes. What came from a server that is no longer set has no effect.
+    /// The state with this machine's unsaved changes. What came from a server that is no longer set
+    /// has no effect.
     pub(crate) fn state(&self) -> HubState {
         let mut state = self.stored_and_unsaved();
         if state.origin != origin(&self.configuration.now()) {

@@ -1,9 +1,11 @@
-//! The site's side of its vendor's hub: it checks in with a summary, and gets requests for bundles and offers of new
-//! versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP client.
+//! The site's side of its vendor's hub: it checks in with a summary, and gets requests for bundles
+//! and offers of new versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP
+//! client.
 //!
 //! Invariants:
 //! - No bundle leaves without an admin's decision, or `hub_bundles = always`.
-//! - Only a signed file of a higher version installs, and only right after the vendor has offered it again.
+//! - Only a signed file of a higher version installs, and only right after the vendor has offered
+//!   it again.
 
 mod check_in;
 pub mod ledger;
@@ -51,9 +53,11 @@ pub struct Hub {
     deciding: tokio::sync::Mutex<()>,
     /// Held while this machine installs an offer or decides a request by itself.
     acting: Arc<tokio::sync::Mutex<()>>,
-    /// When this machine has uploaded without a decision. A failed upload counts, because the hub may have read it.
+    /// When this machine has uploaded without a decision. A failed upload counts, because the hub
+    /// may have read it.
     automatic_uploads: Mutex<Vec<Instant>>,
-    /// Whether the last summary had the verdict `failing`, which can end without a change of any alarm.
+    /// Whether the last summary had the verdict `failing`, which can end without a change of any
+    /// alarm.
     has_reported_failing: AtomicBool,
     /// When the update window last tried an offer.
     last_install: Mutex<Option<Instant>>,

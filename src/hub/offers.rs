@@ -1,5 +1,5 @@
-//! Downloads and installs offers, for an admin or in the update window. Updates and deployments verify the signatures,
-//! and roll back as they do for an uploaded file.
+//! Downloads and installs offers, for an admin or in the update window. Updates and deployments
+//! verify the signatures, and roll back as they do for an uploaded file.
 
 use std::io::Read;
 use std::path::Path;
@@ -29,14 +29,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::Channel;
 use ringfort_runtime::worker;
 
-/// The window retries a refused file after this many intervals, because a key or the line may have been fixed.
+/// The window retries a refused file after this many intervals, because a key or the line may have
+/// been fixed.
 const RETRY_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// How far an offer is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Downloads and verifies it. A release then waits for `update resume`, and a package has its plan.
+    /// Downloads and verifies it. A release then waits for `update resume`, and a package has its
+    /// plan.
     Check,
     Install,
 }
@@ -52,7 +54,8 @@ pub struct TakenOffer {
 }
 
 impl Hub {
-    /// Takes the vendor's current offer. With `sha256` or `version`, it refuses any other than the admin has seen.
+    /// Takes the vendor's current offer. With `sha256` or `version`, it refuses any other than the
+    /// admin has seen.
     pub async fn take_offer(
         self: &Arc<Self>,
         caller: &Caller,
@@ -109,7 +112,8 @@ impl Hub {
         taken
     }
 
-    /// Fails unless the vendor still offers the file that an admin has checked, which may have been days ago.
+    /// Fails unless the vendor still offers the file that an admin has checked, which may have been
+    /// days ago.
     pub async fn confirm_offer(
         &self,
         kind: OfferKind,
@@ -142,7 +146,8 @@ impl Hub {
         Err(Reason::Conflict.because(why).into())
     }
 
-    /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still offered.
+    /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still
+    /// offered.
     pub async fn order_update(
         &self,
         caller: &Caller,
@@ -190,7 +195,8 @@ impl Hub {
         }
     }
 
-    /// Asks the vendor again, because another site may have rolled an offer back since the last check-in.
+    /// Asks the vendor again, because another site may have rolled an offer back since the last
+    /// check-in.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
         self.refresh(&self.configuration.now()).await.map_err(|why| {
             NodeError::Unsuitable(format!(
@@ -200,7 +206,8 @@ impl Hub {
         Ok(self.ledger.state().offer(kind).cloned())
     }
 
-    /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it would.
+    /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it
+    /// would.
     pub(crate) fn window_obstacle(&self) -> Option<&'static str> {
         let now_ms = self.cluster.time_ms();
         if !self
@@ -237,7 +244,8 @@ impl Hub {
         state.install_obstacle(now_ms)
     }
 
-    /// One attempt in an interval, so that a hub with ever new offers causes no stream of downloads.
+    /// One attempt in an interval, so that a hub with ever new offers causes no stream of
+    /// downloads.
     pub(crate) fn may_try_install(&self) -> bool {
         self.last_install
             .lock()
@@ -265,7 +273,8 @@ impl Hub {
                 .any(|it| it.is_about(offer) && still_holds(it))
     }
 
-    /// Installs one offer of the check-in that has just ended. A release comes first, because a package may need it.
+    /// Installs one offer of the check-in that has just ended. A release comes first, because a
+    /// package may need it.
     pub(crate) async fn install_automatically(&self, offers: &[Offer]) {
         let candidates = offers.iter().filter(|offer| !self.skips(offer));
         let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else {
@@ -449,7 +458,8 @@ impl Hub {
         };
         let bytes = worker::block("downloading a package", download).await?;
 
-        // The review names the revision that a deployment replaces, so this order leaves no gap for another one.
+        // The review names the revision that a deployment replaces, so this order leaves no gap for
+        // another one.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),

@@ -1,4 +1,5 @@
-//! Decides the hub's requests for bundles. Each step enters the history of bundles, which is part of the audit.
+//! Decides the hub's requests for bundles. Each step enters the history of bundles, which is part
+//! of the audit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,8 @@ impl Hub {
         bundle: &str,
     ) -> Result<(), NodeError> {
         let bundle = self.bundles.get(bundle)?;
-        // The vendor may have withdrawn the request since the last check-in. If the hub is down, the upload says so.
+        // The vendor may have withdrawn the request since the last check-in. If the hub is down,
+        // the upload says so.
         let _unreachable = Box::pin(self.refresh(&self.configuration.now())).await;
 
         self.upload(caller, request, bundle, RequestStatus::Sent)
@@ -98,7 +100,8 @@ impl Hub {
             .await
     }
 
-    /// Only a majority knows whether an admin has withdrawn the consent while this machine was away.
+    /// Only a majority knows whether an admin has withdrawn the consent while this machine was
+    /// away.
     async fn has_current_consent(&self) -> Result<bool, NodeError> {
         let why =
             "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
@@ -208,7 +211,8 @@ impl Hub {
         }
     }
 
-    /// Tells the hub at once, because without a majority the machine that checks in does not learn of the decision.
+    /// Tells the hub at once, because without a majority the machine that checks in does not learn
+    /// of the decision.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -18,7 +18,8 @@ use ringfort_store::partition::feeds::Polled;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
 impl Keys {
-    /// The keys that became durable on this node after the cursor. `None` if this node cannot answer the poll.
+    /// The keys that became durable on this node after the cursor. `None` if this node cannot
+    /// answer the poll.
     async fn changes(
         &self,
         poller: NodeId,

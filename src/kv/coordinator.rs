@@ -1,5 +1,6 @@
-//! Coordinates client requests across the owners of a key, by driving the cores of `proto::kv::quorum` and
-//! `proto::kv::forward`. This file has what [`mod@write`], [`read`] and [`forward`] share.
+//! Coordinates client requests across the owners of a key, by driving the cores of
+//! `proto::kv::quorum` and `proto::kv::forward`. This file has what [`mod@write`], [`read`] and
+//! [`forward`] share.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;

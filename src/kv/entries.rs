@@ -1,4 +1,5 @@
-//! Makes the entries of change logs, and writes a log's other objects. `features::sinks` reads them.
+//! Makes the entries of change logs, and writes a log's other objects. `features::sinks` reads
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -109,7 +110,8 @@ impl Keys {
         }
     }
 
-    /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum holds it.
+    /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum
+    /// holds it.
     pub async fn log_for(
         &self,
         to: (BucketId, Addressees),
@@ -183,7 +185,8 @@ impl Keys {
     }
 }
 
-/// The keys of a partition whose tombstones the other site may still need. `None` stands for all keys of a bucket.
+/// The keys of a partition whose tombstones the other site may still need. `None` stands for all
+/// keys of a bucket.
 pub struct Unsent(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl Unsent {

@@ -1,6 +1,6 @@
-//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes,
-//! `mint` creates each new version, and `coordinator` asks the owners of a key. `replica` answers as an owner, and
-//! `strong` implements linearizable keys.
+//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests` takes
+//! reads and writes, `mint` creates each new version, and `coordinator` asks the owners of a key.
+//! `replica` answers as an owner, and `strong` implements linearizable keys.
 
 use std::sync::Arc;
 
@@ -103,7 +103,8 @@ impl Keys {
             .is_some_and(|known| known.kind.is_strong())
     }
 
-    /// Encodes a request about a partition, with this view's epoch and the partition's current floor.
+    /// Encodes a request about a partition, with this view's epoch and the partition's current
+    /// floor.
     pub fn question(
         &self,
         view: &View,

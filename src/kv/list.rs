@@ -1,6 +1,6 @@
-//! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte order. A page has no
-//! gaps, or the request fails. It may be short or empty, and says where to resume. [`here`] scans this node's data, and
-//! [`walk`] merges the scans of a quorum.
+//! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
+//! order. A page has no gaps, or the request fails. It may be short or empty, and says where to
+//! resume. [`here`] scans this node's data, and [`walk`] merges the scans of a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_BYTES_MAX: usize = 4096;
 
-/// A page that has skipped deleted and expired keys for so long ends early, before common clients give up.
+/// A page that has skipped deleted and expired keys for so long ends early, before common clients
+/// give up.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page with values ends with the one that takes it past this size.
@@ -63,7 +64,8 @@ pub struct Bounds {
 }
 
 impl Range {
-    /// All keys between two bounds begin as both of them do. That may confine a list to one partition.
+    /// All keys between two bounds begin as both of them do. That may confine a list to one
+    /// partition.
     fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
         let (lower, upper) = match self.way {
             Way::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
@@ -138,8 +140,8 @@ impl Keys {
             .map(|(page, _)| page)
     }
 
-    /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches `step` objects at
-    /// first, and more in later rounds.
+    /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches
+    /// `step` objects at first, and more in later rounds.
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
@@ -168,7 +170,8 @@ impl Keys {
         .await
     }
 
-    /// Like [`Self::visit_objects`], but no earlier write of a strong key can take effect after its visit.
+    /// Like [`Self::visit_objects`], but no earlier write of a strong key can take effect after its
+    /// visit.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,
@@ -227,7 +230,8 @@ impl Keys {
         Ok((Page { keys, next }, values))
     }
 
-    /// A page of the keys within a range and its bounds. With values it ends when they reach [`PAGE_VALUE_BYTES`].
+    /// A page of the keys within a range and its bounds. With values it ends when they reach
+    /// [`PAGE_VALUE_BYTES`].
     pub async fn list_between(
         &self,
         bucket: &str,
@@ -277,7 +281,8 @@ impl Keys {
         Ok(found)
     }
 
-    /// Reads values in key order for a few seconds, and keeps those that pass `test`. Also returns how many it read.
+    /// Reads values in key order for a few seconds, and keeps those that pass `test`. Also returns
+    /// how many it read.
     pub async fn scan(
         &self,
         bucket: &str,
@@ -308,8 +313,8 @@ impl Keys {
         Ok((found, read))
     }
 
-    /// Offers each live key before `end` to `take`, until the page is full or skipping takes too long. Returns where to
-    /// resume.
+    /// Offers each live key before `end` to `take`, until the page is full or skipping takes too
+    /// long. Returns where to resume.
     async fn walk_page(
         &self,
         bucket: BucketId,

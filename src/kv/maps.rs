@@ -1,5 +1,6 @@
-//! Reads and writes the records of `map` buckets. Their merged fields are one object, which the coordinator writes as any
-//! other. Their strong fields are one value under the same key of an internal strong bucket.
+//! Reads and writes the records of `map` buckets. Their merged fields are one object, which the
+//! coordinator writes as any other. Their strong fields are one value under the same key of an
+//! internal strong bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -126,8 +127,9 @@ impl Keys {
                 self.put_into(view, bucket, key, action, options).await
             }
             (Action::Delete, Some((_, strong))) => {
-                // The merged fields go first, because many things can refuse that half, such as a full log. The other half
-                // needs only a majority, and this read shows that there is one.
+                // The merged fields go first, because many things can refuse that half, such as a
+                // full log. The other half needs only a majority, and this read shows that there is
+                // one.
                 self.read_strong(&IndexKey::new(strong.id, key)).await?;
                 let receipt = self.put_into(view, bucket, key, action, options).await?;
                 let rest = self
@@ -144,8 +146,8 @@ impl Keys {
         }
     }
 
-    /// Reads a record with its strong fields. Without a majority, it returns only the merged fields and names the
-    /// strong ones as unavailable.
+    /// Reads a record with its strong fields. Without a majority, it returns only the merged fields
+    /// and names the strong ones as unavailable.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -192,8 +194,8 @@ impl Keys {
             < rule.need
     }
 
-    /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a minority can read
-    /// what it writes.
+    /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a
+    /// minority can read what it writes.
     pub(super) async fn read_weak_record(
         &self,
         key: &IndexKey,
@@ -215,8 +217,9 @@ impl Keys {
             .await
     }
 
-    /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all live owners if the
-    /// first answer lacks one of `writes`, because a log entry can be taken before its write has reached a quorum.
+    /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all
+    /// live owners if the first answer lacks one of `writes`, because a log entry can be taken
+    /// before its write has reached a quorum.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,

@@ -1,5 +1,5 @@
-//! Creates every new version of a key. Single-node writes, coordinated writes, their second rounds and imported rows
-//! all go through `Keys::mint`.
+//! Creates every new version of a key. Single-node writes, coordinated writes, their second rounds
+//! and imported rows all go through `Keys::mint`.
 
 use std::sync::Arc;
 
@@ -34,8 +34,8 @@ pub enum Rule<'a> {
     At(Stamp),
     /// Skip the update if the stored object passes this test.
     Unless(&'a dyn Fn(&Object) -> bool),
-    /// Apply it again, above a higher stamp that another owner holds. `repeats` is the version that the first round
-    /// found, if that round was itself a retry.
+    /// Apply it again, above a higher stamp that another owner holds. `repeats` is the version that
+    /// the first round found, if that round was itself a retry.
     Above {
         stamp: Stamp,
         repeats: Option<Dot>,
@@ -102,8 +102,9 @@ pub(super) struct Minted {
 }
 
 impl Keys {
-    /// Reads the key, applies the update and queues the result for the journal, all under the partition's lock. The version
-    /// gets a log entry for the sinks that `view` knows, so the write must count under that view's epoch.
+    /// Reads the key, applies the update and queues the result for the journal, all under the
+    /// partition's lock. The version gets a log entry for the sinks that `view` knows, so the write
+    /// must count under that view's epoch.
     pub(crate) fn mint(
         &self,
         view: &View,
@@ -148,7 +149,8 @@ impl Keys {
                 }
             };
             match (outcome, room) {
-                // Room is checked this late so that a retry of a stored write succeeds even on a full disk.
+                // Room is checked this late so that a retry of a stored write succeeds even on a
+                // full disk.
                 (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
                 (
                     Outcome::Applied {
@@ -227,7 +229,8 @@ impl Keys {
         }
     }
 
-    /// A retry that this node has not answered gets a log entry too: its value may have arrived by repair, without one.
+    /// A retry that this node has not answered gets a log entry too: its value may have arrived by
+    /// repair, without one.
     fn decide(
         &self,
         key: &IndexKey,
@@ -264,7 +267,8 @@ impl Keys {
         Ok(pending)
     }
 
-    /// The object of a restored key, for a merge. It has an actor of its own, because no partition counts its dots.
+    /// The object of a restored key, for a merge. It has an actor of its own, because no partition
+    /// counts its dots.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,

@@ -1,5 +1,6 @@
-//! Writes the strong keys of a bucket with a sink, and moves their versions to its log. [`ringfort_proto::kv::strong::outbox`]
-//! explains the steps, and `features/sinks/outboxes.rs` finds what a writer has left.
+//! Writes the strong keys of a bucket with a sink, and moves their versions to its log.
+//! [`ringfort_proto::kv::strong::outbox`] explains the steps, and `features/sinks/outboxes.rs`
+//! finds what a writer has left.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +22,12 @@ use ringfort_proto::log::entry::Addressees;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A write holds a place for every so many bytes until its version is logged, so writers cannot outrun the log.
+/// A write holds a place for every so many bytes until its version is logged, so writers cannot
+/// outrun the log.
 pub(crate) const PLACES: usize = 1024;
 const PLACE_BYTES: usize = 16 << 10;
-/// Between the tries of a write that has met a full outbox. Its writers empty it within a few syncs.
+/// Between the tries of a write that has met a full outbox. Its writers empty it within a few
+/// syncs.
 const FULL_PAUSES_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
@@ -94,7 +97,8 @@ impl Keys {
         });
     }
 
-    /// Logs chosen versions, and trims them from their outbox. A full log takes them too, because they are acknowledged.
+    /// Logs chosen versions, and trims them from their outbox. A full log takes them too, because
+    /// they are acknowledged.
     pub async fn log_versions(
         &self,
         key: &IndexKey,

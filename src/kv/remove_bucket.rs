@@ -1,4 +1,5 @@
-//! Removes a bucket. Each node then deletes its data in the background (`cluster::handoff::removal`).
+//! Removes a bucket. Each node then deletes its data in the background
+//! (`cluster::handoff::removal`).
 
 use crate::Keys;
 use ringfort_base::time::WallTime;
@@ -9,8 +10,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Keys {
-    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses one of the app's
-    /// `declared` buckets, which the control state knows only from format level 4 on.
+    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses one of
+    /// the app's `declared` buckets, which the control state knows only from format level 4 on.
     pub async fn remove_bucket(
         &self,
         caller: &Caller,

@@ -1,5 +1,5 @@
-//! Answers requests of other nodes about partitions that this node owns: it merges what they send, answers from what is
-//! durable, and refuses what belongs to an older epoch.
+//! Answers requests of other nodes about partitions that this node owns: it merges what they send,
+//! answers from what is durable, and refuses what belongs to an older epoch.
 
 use std::sync::Arc;
 
@@ -71,8 +71,8 @@ impl Replica {
         }
     }
 
-    /// Reports [`Self::holding`] for diagnostics. Only an owner answers, so that the remains of a partition that has
-    /// moved are not mistaken for a replica.
+    /// Reports [`Self::holding`] for diagnostics. Only an owner answers, so that the remains of a
+    /// partition that has moved are not mistaken for a replica.
     pub fn show(&self, view: &View, key: &WireKey) -> Response {
         let Some(key) = key.get() else {
             return Response::Refused(Why::NotYet);
@@ -135,8 +135,8 @@ impl Replica {
                 *one = Err(Merged::Refused);
             }
         }
-        // Meanwhile this node may have adopted a newer layout and handed the partition to its new owners without this
-        // object. The merge must then not count under the old rules.
+        // Meanwhile this node may have adopted a newer layout and handed the partition to its new
+        // owners without this object. The merge must then not count under the old rules.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let outcome = |one| match one {
@@ -190,7 +190,8 @@ impl Replica {
         }
     }
 
-    /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards the write again.
+    /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards
+    /// the write again.
     pub fn take_forward(
         &self,
         from: NodeId,
@@ -198,7 +199,8 @@ impl Replica {
         forwarded: Forwarded,
         deadline: SteadyTime,
     ) -> Response {
-        // The request may have waited while this process was paused, and its sender has then tried another owner.
+        // The request may have waited while this process was paused, and its sender has then tried
+        // another owner.
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
         }

@@ -1,6 +1,6 @@
-//! Reads and writes of one key: turns options into an update, applies it to the key's partition, and returns a receipt.
-//! A key that only this node owns is handled here. [`coordinator`](super::coordinator) handles keys with several
-//! owners.
+//! Reads and writes of one key: turns options into an update, applies it to the key's partition,
+//! and returns a receipt. A key that only this node owns is handled here.
+//! [`coordinator`](super::coordinator) handles keys with several owners.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ pub struct WriteOptions {
     pub if_match: Option<Vec<String>>,
     /// See [`Condition::OlderThan`].
     pub if_older_than: Option<Stamp>,
-    /// `Idempotency-Key`, combined with the caller's identity so that the keys of different callers do not collide.
+    /// `Idempotency-Key`, combined with the caller's identity so that the keys of different callers
+    /// do not collide.
     pub idempotency: Option<Vec<u8>>,
     /// `?ttl=`.
     pub ttl_ms: Option<u64>,
@@ -326,7 +327,8 @@ impl Keys {
             .map(|value| (key, operation::etag(value.dot))))
     }
 
-    /// Deletes the archive of a deleted row. The condition spares that of an object that has been created again.
+    /// Deletes the archive of a deleted row. The condition spares that of an object that has been
+    /// created again.
     async fn delete_archive(
         &self,
         row: &IndexKey,
@@ -348,7 +350,8 @@ impl Keys {
                 )
                 .await
             {
-                // A turn writes the archive after its response, so the last one may have done that just now.
+                // A turn writes the archive after its response, so the last one may have done that
+                // just now.
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
                     stored = self.stored_archive(row).await?
                 }
@@ -486,7 +489,8 @@ impl Keys {
         }
         let me = self.me();
         let stored_here = self.is_alone(assignment);
-        // A busy record may have forgotten the operation by the time of a second try, and an add would count twice.
+        // A busy record may have forgotten the operation by the time of a second try, and an add
+        // would count twice.
         let is_once = matches!(wanted.update.action, Action::Patch(_)) && !wanted.update.keyed;
         if stored_here {
             if is_once {
@@ -497,7 +501,8 @@ impl Keys {
             if let Some(pending) = pending {
                 pending.durable().await?;
             }
-            // If other nodes became owners meanwhile, the write continues below as a retry, which replicates it.
+            // If other nodes became owners meanwhile, the write continues below as a retry, which
+            // replicates it.
             if self.view().assignment(key.partition()).epoch == assignment.epoch {
                 return Ok(Done {
                     context,
@@ -549,7 +554,8 @@ impl Keys {
         })
     }
 
-    /// Whether this node is the partition's only owner, is synced and serving, and no move is planned.
+    /// Whether this node is the partition's only owner, is synced and serving, and no move is
+    /// planned.
     pub fn is_alone(&self, assignment: &Assignment) -> bool {
         let me = self.me();
         assignment.next.is_none()
@@ -558,16 +564,18 @@ impl Keys {
             && self.0.cluster.is_serving()
     }
 
-    /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there are none.
+    /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there
+    /// are none.
     pub fn state_of(value: Option<&Value>) -> String {
         let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
         some.map(|value| value.object.etag(value.now_ms))
             .unwrap_or_default()
     }
 
-    /// Stores or deletes only if the key's live values still match `state`, which a user saw. Otherwise it fails with
-    /// [`Refusal::ConditionFailed`]. An `lww` or `map` bucket has no conditional writes, so it is checked just before
-    /// the write, and the later of two concurrent writes wins.
+    /// Stores or deletes only if the key's live values still match `state`, which a user saw.
+    /// Otherwise it fails with [`Refusal::ConditionFailed`]. An `lww` or `map` bucket has no
+    /// conditional writes, so it is checked just before the write, and the later of two concurrent
+    /// writes wins.
     pub async fn put_unchanged(
         &self,
         bucket: &str,
@@ -653,8 +661,8 @@ impl Keys {
         })
     }
 
-    /// Reads the durable object of a key from enough owners. `None` if they hold none. The object may have no live
-    /// value.
+    /// Reads the durable object of a key from enough owners. `None` if they hold none. The object
+    /// may have no live value.
     pub async fn get(
         &self,
         bucket: &str,
@@ -669,7 +677,8 @@ impl Keys {
         self.get_from(&view, bucket, key, options).await
     }
 
-    /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file it reads the row.
+    /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file
+    /// it reads the row.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         self.get_from(
@@ -796,8 +805,8 @@ fn check_raised(
                 "{asked} is not within {least} to {most}; it may only raise the bucket's number"
             ),
         }),
-        // With fewer than N nodes, all are owners and the bucket's number shrinks to their majority. A number above the
-        // bucket's is taken literally.
+        // With fewer than N nodes, all are owners and the bucket's number shrinks to their
+        // majority. A number above the bucket's is taken literally.
         Some(asked) if asked > least && usize::from(asked) > owners => Err(NodeError::NoQuorum {
             wanted: asked,
             owners: u8::try_from(owners).unwrap_or(u8::MAX),

@@ -1,4 +1,5 @@
-//! Writes one row of an import or a restore. The importing thread starts many rows, and waits for each of them later.
+//! Writes one row of an import or a restore. The importing thread starts many rows, and waits for
+//! each of them later.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -27,7 +28,8 @@ use ringfort_store::partition::Pending;
 
 /// The bytes that a row counts for, in addition to its value.
 const IMPORT_ROW_WEIGHT: usize = 1024;
-/// The same for a row that sends its own messages. A limit of 512 such rows leaves room for client requests.
+/// The same for a row that sends its own messages. A limit of 512 such rows leaves room for client
+/// requests.
 const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The pause between two tries to write a row.
@@ -87,7 +89,8 @@ impl Comparison {
     }
 }
 
-/// The row's effect if it is known to need a write, or else the rule for comparing it with the owners' value.
+/// The row's effect if it is known to need a write, or else the rule for comparing it with the
+/// owners' value.
 #[derive(Clone, Copy)]
 enum Need {
     Known(Effect),
@@ -267,10 +270,12 @@ impl Keys {
 
     /// [`Self::put_row`] for a key with several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
-        // A replacing row that differs from the local value is written whatever the others hold, so skip the read.
+        // A replacing row that differs from the local value is written whatever the others hold, so
+        // skip the read.
         let trusts_own = existing == ExistingRow::Replace && self.owns(&wanted.key);
         let compare = |here: Option<&Object>| Comparison::of(here, &wanted.update.action, existing);
-        // Only `lww` can skip the task: in a `siblings` bucket a write first reads what it replaces.
+        // Only `lww` can skip the task: in a `siblings` bucket a write first reads what it
+        // replaces.
         if trusts_own && wanted.update.kind == Kind::Lww && self.0.cluster.is_serving() {
             let effect = Cell::new(Effect::Added);
             let is_there = |here: &Object| {
@@ -434,7 +439,8 @@ impl Keys {
                 comparison.effect
             }
         };
-        // The budget starts here, because the importer may reach a failed row late. The operation id stays the same.
+        // The budget starts here, because the importer may reach a failed row late. The operation
+        // id stays the same.
         let until = SteadyTime::now() + OPERATION_BUDGET;
         let update = Update {
             op_until_ms: Some(until.as_millis()),
@@ -484,8 +490,10 @@ fn is_transient(error: &NodeError) -> bool {
 pub enum ExistingRow {
     /// Replaces it, unless the value and its expiry are the same.
     Replace,
-    /// Keeps it. An import that resumes after an interruption preserves what others changed meanwhile.
+    /// Keeps it. An import that resumes after an interruption preserves what others changed
+    /// meanwhile.
     Keep,
-    /// Adds the new value as a sibling, unless it is already there. The values were concurrent at their source.
+    /// Adds the new value as a sibling, unless it is already there. The values were concurrent at
+    /// their source.
     Beside,
 }

@@ -1,11 +1,13 @@
 //! A snapshot is the cluster's data as a power cut at one moment would leave it (ADR 43).
 //!
 //! 1. Each node stops acknowledging writes, and freezes its durable data.
-//! 2. Once they have responded, the coordinator lets them resume. Only nodes that were still paused take part.
+//! 2. Once they have responded, the coordinator lets them resume. Only nodes that were still paused
+//!    take part.
 //! 3. A walk merges the frozen data of a read quorum, under the layout of that moment.
 //!
-//! If the snapshot has a write, then that write began before step 2. Any write that had completed before it was thus
-//! acknowledged by a node of the read quorum before its pause, and is in the snapshot too.
+//! If the snapshot has a write, then that write began before step 2. Any write that had completed
+//! before it was thus acknowledged by a node of the read quorum before its pause, and is in the
+//! snapshot too.
 
 pub(crate) mod local;
 

@@ -1,6 +1,6 @@
-//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node
-//! has a `queue`, which proposes them. The `batcher` sends the messages of all keys to their owners, where the
-//! `acceptor` answers.
+//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has
+//! requests on this node has a `queue`, which proposes them. The `batcher` sends the messages of
+//! all keys to their owners, where the `acceptor` answers.
 
 mod acceptor;
 mod batcher;
@@ -52,9 +52,11 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits for an unreachable majority.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a slow majority. A node that has handed the request over waits a little longer.
+/// How long a request waits for a slow majority. A node that has handed the request over waits a
+/// little longer.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
-/// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would time out together.
+/// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would
+/// time out together.
 const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// How long a node hands over a key's requests immediately, after it has met a competing proposer.
@@ -63,7 +65,8 @@ const CONTENDED_FOR: Duration = Duration::from_secs(1);
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that the nodes it waits for are reachable.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A doubtful read usually means a write in progress. The read waits this long, because a proposal would preempt it.
+/// A doubtful read usually means a write in progress. The read waits this long, because a proposal
+/// would preempt it.
 const DOUBT_PAUSE: Duration = Duration::from_millis(2);
 
 pub struct Strong {
@@ -141,8 +144,9 @@ impl Strong {
         self.read_including(key, &[]).await
     }
 
-    /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect later. That costs a
-    /// proposal, because a read in one round misses a write that is still in the network or waiting for a disk.
+    /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect
+    /// later. That costs a proposal, because a read in one round misses a write that is still in
+    /// the network or waiting for a disk.
     pub async fn read_settled(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -150,8 +154,9 @@ impl Strong {
         self.read_by_proposal(key, SteadyTime::now()).await
     }
 
-    /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a majority. No other node
-    /// can have skipped a first round since then, and its own proposals show in its replica or its cache.
+    /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a
+    /// majority. No other node can have skipped a first round since then, and its own proposals
+    /// show in its replica or its cache.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -171,8 +176,8 @@ impl Strong {
         Box::pin(self.read_settled(key)).await
     }
 
-    /// The newest value in this node's replica, which may be stale or may never be chosen. The outer `None` means that
-    /// this node has no readable replica.
+    /// The newest value in this node's replica, which may be stale or may never be chosen. The
+    /// outer `None` means that this node has no readable replica.
     pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
         Some(
             self.local_cell(key)?
@@ -195,7 +200,8 @@ impl Strong {
         self.store.newest(key).ok()
     }
 
-    /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have accepted.
+    /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have
+    /// accepted.
     pub(crate) async fn read_including(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -254,12 +260,14 @@ impl Strong {
         }
     }
 
-    /// Lets the first write of a key take one round. The key must meet the terms of [`Promise::of_unused_key`].
+    /// Lets the first write of a key take one round. The key must meet the terms of
+    /// [`Promise::of_unused_key`].
     pub fn claim_unused_key(&self, key: &IndexKey) {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Only a serving owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
+        // Only a serving owner knows the stamps that were purged. A ballot below them would leave a
+        // retry's outcome unknown.
         let is_owner = view
             .bucket(key.bucket())
             .is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
@@ -292,7 +300,8 @@ impl Strong {
 
     /// The chosen versions of a key that may not be in the log yet.
     pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // An owner calls this for the versions in its replica, which stay there until their proposal is decided.
+        // An owner calls this for the versions in its replica, which stay there until their
+        // proposal is decided.
         let me = self.read_local(key).map(|_| self.cluster.who.node);
         match self.fast_read(key, me.as_slice()).await? {
             Verdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
@@ -502,7 +511,8 @@ impl Strong {
         let frame = loop {
             match timeout(CHECK_EVERY, &mut answer).await {
                 Ok(frame) => break frame?,
-                // A further proposal of this node would hide whether an earlier try of the request took effect.
+                // A further proposal of this node would hide whether an earlier try of the request
+                // took effect.
                 Err(_) if self.reaches(to) => self.note_rival(key),
                 Err(_) => return Err(NotAnswered::Silent),
             }
@@ -520,7 +530,8 @@ impl Strong {
     pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
         let lacks_time =
             matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
-        // After a pause of this process the sender has given up, and its client may have written again.
+        // After a pause of this process the sender has given up, and its client may have written
+        // again.
         let Some(key) = key
             .get()
             .filter(|_| !pulse::just_stood_still() && !lacks_time)
@@ -563,7 +574,8 @@ impl Strong {
     }
 
     fn reaches_quorums(&self, rules: &Rules, without: &[NodeId]) -> bool {
-        // An owner that is heard but cannot be called is not merely slow, as behind a firewall that blocks one direction.
+        // An owner that is heard but cannot be called is not merely slow, as behind a firewall that
+        // blocks one direction.
         let is_down = |node| {
             node != self.cluster.who.node
                 && self.cluster.wire().is_none_or(|wire| wire.is_down(node))
@@ -573,7 +585,8 @@ impl Strong {
         rules.can_read(&owners)
     }
 
-    /// The node that proposes for a contended key, and runs its calls and timers. `None` if this node does.
+    /// The node that proposes for a contended key, and runs its calls and timers. `None` if this
+    /// node does.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let me = self.cluster.who.node;
         self.responsive_owners(key)

@@ -1,4 +1,5 @@
-//! Rebuilds the manual when a folder gains a page: rust-embed watches only the files that it has seen.
+//! Rebuilds the manual when a folder gains a page: rust-embed watches only the files that it has
+//! seen.
 
 fn main() {
     // Its folder `legal` may not exist yet.

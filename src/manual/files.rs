@@ -1,6 +1,8 @@
-//! The files that the binary carries, their addresses below `/manual/`, and where a link between them leads.
+//! The files that the binary carries, their addresses below `/manual/`, and where a link between
+//! them leads.
 //!
-//! A *file* is a path in the repository, such as `docs/guides/start.md`. Its *address* is `guides/start`.
+//! A *file* is a path in the repository, such as `docs/guides/start.md`. Its *address* is
+//! `guides/start`.
 
 use std::borrow::Cow;
 
@@ -54,8 +56,8 @@ static OTHER_PAGES: [(&str, &str); 7] = [
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
 ];
 
-/// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
-/// and what a run leaves there must not get into the binary.
+/// The examples that pages link to, by address. They are listed one by one because people run them
+/// in their folder, and what a run leaves there must not get into the binary.
 static EXAMPLES: [(&str, &str); 17] = [
     (
         "examples/gateway.py",

@@ -1,4 +1,5 @@
-//! The bill of materials and the licence notices, if `installer/bill-of-materials` ran before the build.
+//! The bill of materials and the licence notices, if `installer/bill-of-materials` ran before the
+//! build.
 
 use std::borrow::Cow;
 

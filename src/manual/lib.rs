@@ -1,8 +1,10 @@
-//! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a search.
+//! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a
+//! search.
 //!
-//! The crate knows neither HTTP nor the node, so the console and the rescue console serve the same pages. Anybody may
-//! ask for them without signing in. The first request therefore renders all pages once, and later requests only put
-//! a frame around one. Until then the manual takes no memory and no time.
+//! The crate knows neither HTTP nor the node, so the console and the rescue console serve the same
+//! pages. Anybody may ask for them without signing in. The first request therefore renders all
+//! pages once, and later requests only put a frame around one. Until then the manual takes no
+//! memory and no time.
 
 use std::sync::LazyLock;
 
@@ -75,7 +77,8 @@ pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
     }
 }
 
-/// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with its heading.
+/// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with
+/// its heading.
 pub fn section_text(link: &str) -> Option<&'static str> {
     let (address, anchor) = link.strip_prefix(HOME)?.split_once('#')?;
     let section = page_at(address)?

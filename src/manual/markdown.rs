@@ -1,7 +1,7 @@
 //! Renders one Markdown file as HTML that obeys the console's content security policy.
 //!
-//! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its description, and a
-//! link to a file that is not served becomes its words.
+//! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its
+//! description, and a link to a file that is not served becomes its words.
 
 use pulldown_cmark::{Alignment, Event, HeadingLevel, Options, Parser, Tag, TagEnd, html};
 
@@ -160,8 +160,8 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
     rewritten
 }
 
-/// Unlike the library, this escapes quotes in text too. Behind a proxy the console takes each `="/` for the start of
-/// an address and rewrites it, which would change the examples.
+/// Unlike the library, this escapes quotes in text too. Behind a proxy the console takes each `="/`
+/// for the start of an address and rewrites it, which would change the examples.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

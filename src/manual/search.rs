@@ -1,7 +1,7 @@
 //! Finds the sections that contain all words of a query, and cuts an excerpt from each.
 //!
-//! The manual has half a megabyte, so a scan is fast enough and needs no index. A word of the query matches the
-//! beginning of a word in the text, in either case of ASCII letters.
+//! The manual has half a megabyte, so a scan is fast enough and needs no index. A word of the query
+//! matches the beginning of a word in the text, in either case of ASCII letters.
 
 use std::cmp::Reverse;
 
@@ -19,7 +19,8 @@ const FILLERS: [&str; 12] = [
 const HITS_MAX: usize = 30;
 /// Occurrences of a word that raise a section's rank, so that long sections do not always win.
 const OCCURRENCES_MAX: usize = 4;
-/// What a word in a heading, or the whole query in one piece, adds to the rank: more than any number of occurrences.
+/// What a word in a heading, or the whole query in one piece, adds to the rank: more than any
+/// number of occurrences.
 const BONUS: usize = 2 * OCCURRENCES_MAX;
 /// Bytes of an excerpt before the first match, and in all: about two lines.
 const EXCERPT_LEAD_BYTES: usize = 60;

@@ -1,4 +1,5 @@
-//! Puts the frame around a page or the search results. The navigation repeats the chapters and links of the index.
+//! Puts the frame around a page or the search results. The navigation repeats the chapters and
+//! links of the index.
 
 use askama::Template;
 

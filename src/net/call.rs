@@ -1,6 +1,6 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not gain access to this machine's
-//! network that way (SSRF). So a request goes only to loopback or to a host that the configuration names. Only sources
-//! and downloads of releases follow redirects.
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not gain
+//! access to this machine's network that way (SSRF). So a request goes only to loopback or to a
+//! host that the configuration names. Only sources and downloads of releases follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -29,7 +29,8 @@ use ringfort_base::time::WallTime;
 /// The longest `Retry-After` that is honoured. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if there is one.
+/// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if
+/// there is one.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
@@ -70,7 +71,8 @@ pub struct Endpoint {
 #[derive(Debug)]
 pub struct RequestError {
     pub text: String,
-    /// Whether the server may have received the request. False if a proxy is known not to have forwarded it.
+    /// Whether the server may have received the request. False if a proxy is known not to have
+    /// forwarded it.
     pub may_have_arrived: bool,
 }
 
@@ -92,7 +94,8 @@ pub enum ConnectError {
     Proxy { address: String, reason: String },
 }
 
-/// Whether the address is link-local. Cloud metadata services expose a machine's credentials at such addresses.
+/// Whether the address is link-local. Cloud metadata services expose a machine's credentials at
+/// such addresses.
 pub fn is_link_local(address: &SocketAddr) -> bool {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -156,8 +159,8 @@ impl Endpoint {
         })
     }
 
-    /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in `may_call`, but it must not
-    /// be link-local.
+    /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in
+    /// `may_call`, but it must not be link-local.
     pub fn from_admin_url(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
         let port = uri
@@ -188,7 +191,8 @@ impl Endpoint {
         is_loopback(&self.host)
     }
 
-    /// The target of a redirect from this server. The error message quotes only the host and port of `url`.
+    /// The target of a redirect from this server. The error message quotes only the host and port
+    /// of `url`.
     pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
         let next =
             Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
@@ -206,12 +210,14 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL has it as a literal.
+    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL has
+    /// it as a literal.
     fn may_resolve_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
-    /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
+    /// Connects, and verifies HTTPS against `authorities`. After an error the server has received
+    /// no request.
     pub async fn connect(
         &self,
         authorities: Arc<RootCertStore>,
@@ -229,7 +235,8 @@ impl Endpoint {
             .await
     }
 
-    /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It tunnels plain HTTP too.
+    /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It
+    /// tunnels plain HTTP too.
     pub async fn connect_via_proxy(
         &self,
         mut stream: Box<dyn Stream>,
@@ -275,8 +282,8 @@ impl Endpoint {
             .map_err(|error| self.io_error(error))
     }
 
-    /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP gets a connection to
-    /// the proxy itself.
+    /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP
+    /// gets a connection to the proxy itself.
     pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
             let unreachable =
@@ -319,7 +326,8 @@ impl Endpoint {
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
                 ConnectError::UnknownIssuer { address, source }
             }
-            // The library's text has the current time, so each attempt would count as another error.
+            // The library's text has the current time, so each attempt would count as another
+            // error.
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext {
                 not_after,
                 ..
@@ -335,8 +343,8 @@ impl Endpoint {
         }
     }
 
-    /// Sends one request and returns when the response's headers arrive, with no time limit. After an error the server
-    /// may have received the request.
+    /// Sends one request and returns when the response's headers arrive, with no time limit. After
+    /// an error the server may have received the request.
     pub async fn request(
         &self,
         stream: Box<dyn Stream>,
@@ -349,7 +357,8 @@ impl Endpoint {
             .map_err(|error| error.text)
     }
 
-    /// Like [`Self::request`], but the error reports whether the server may have received the request.
+    /// Like [`Self::request`], but the error reports whether the server may have received the
+    /// request.
     pub async fn exchange(
         &self,
         stream: Box<dyn Stream>,
@@ -366,7 +375,8 @@ impl Endpoint {
             .uri
             .authority()
             .map_or("", |authority| authority.as_str());
-        // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its whole URL.
+        // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its
+        // whole URL.
         let proxy = if self.is_tls {
             None
         } else {
@@ -441,8 +451,8 @@ impl Endpoint {
             .as_u16())
     }
 
-    /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
-    /// error the server may have received the request.
+    /// Sends a POST without a body. Returns the status, the beginning of the response and its
+    /// [`retry_after`]. After an error the server may have received the request.
     pub async fn post(
         &self,
         stream: Box<dyn Stream>,
@@ -455,7 +465,8 @@ impl Endpoint {
             .map_err(incomplete)?;
 
         let mut text = Vec::new();
-        // Read to the end even when `text` is full, because a program may stream its progress until it has finished.
+        // Read to the end even when `text` is full, because a program may stream its progress until
+        // it has finished.
         while let Some(chunk) = response.next_chunk().await.map_err(incomplete)? {
             text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }

@@ -1,5 +1,5 @@
-//! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which addresses it may
-//! reach, and which certificates it trusts.
+//! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which
+//! addresses it may reach, and which certificates it trusts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -67,7 +67,8 @@ pub async fn tls_handshake(
     ))
 }
 
-/// The task that reads and writes a connection. It ends when the connection and its last response are dropped.
+/// The task that reads and writes a connection. It ends when the connection and its last response
+/// are dropped.
 struct Driver(JoinHandle<()>);
 
 impl Drop for Driver {
@@ -97,8 +98,9 @@ impl Connection {
         })
     }
 
-    /// Sends a request and waits, without a timeout, for the response headers. The previous response must have been
-    /// read to its end. After an error the connection is unusable, and the server may have received the request.
+    /// Sends a request and waits, without a timeout, for the response headers. The previous
+    /// response must have been read to its end. After an error the connection is unusable, and the
+    /// server may have received the request.
     pub async fn send(&mut self, request: Request<RequestBody>) -> hyper::Result<Response> {
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
@@ -118,8 +120,8 @@ pub struct Response {
 }
 
 impl Response {
-    /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken connection looks like
-    /// the end of the body.
+    /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken
+    /// connection looks like the end of the body.
     pub fn is_delimited(&self) -> bool {
         match self
             .head
@@ -147,8 +149,8 @@ impl Response {
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body, because many servers close
-    /// without a TLS `close_notify`.
+    /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body,
+    /// because many servers close without a TLS `close_notify`.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
         self.next_chunk_strict().await.or_else(|error| {
             if self.is_delimited() {

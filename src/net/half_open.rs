@@ -1,4 +1,5 @@
-//! Finds half-open TCP connections to this machine. They reveal peers whose packets arrive but who get no replies.
+//! Finds half-open TCP connections to this machine. They reveal peers whose packets arrive but who
+//! get no replies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,7 +13,8 @@ const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// `TCP_SYN_RECV`, as those lists write it.
 const SYN_RECEIVED: &str = "03";
 
-/// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read. Blocks.
+/// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read.
+/// Blocks.
 pub fn callers() -> BTreeSet<IpAddr> {
     let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
     let lines = lists.flat_map(|list| {
@@ -23,8 +25,8 @@ pub fn callers() -> BTreeSet<IpAddr> {
     lines.filter_map(|line| caller(&line)).collect()
 }
 
-/// The columns are number, local address, remote address and state. An address consists of 32-bit words in native byte
-/// order.
+/// The columns are number, local address, remote address and state. An address consists of 32-bit
+/// words in native byte order.
 fn caller(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
     let (hex, _port) = columns.next()?.split_once(':')?;

@@ -1,21 +1,26 @@
-//! Reads this machine's addresses from `/proc/net`, because libc's `getifaddrs` would need `unsafe`. If a list is
-//! missing, as in gVisor or an empty root, it uses the source address of the default route.
+//! Reads this machine's addresses from `/proc/net`, because libc's `getifaddrs` would need
+//! `unsafe`. If a list is missing, as in gVisor or an empty root, it uses the source address of the
+//! default route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// The IPv6 flags temporary, deprecated and tentative (`linux/if_addr.h`). Peers should not use such an address.
+/// The IPv6 flags temporary, deprecated and tentative (`linux/if_addr.h`). Peers should not use
+/// such an address.
 const PASSING: u32 = 0x01 | 0x20 | 0x40;
 
-/// Many machines have the same address on these devices. A site without a default route needs this list.
+/// Many machines have the same address on these devices. A site without a default route needs this
+/// list.
 const CONTAINER_BRIDGES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
 
-/// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737, RFC 3849).
+/// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737,
+/// RFC 3849).
 const FAR_4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const FAR_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
-/// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local and temporary ones.
+/// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local
+/// and temporary ones.
 pub fn addresses() -> Vec<IpAddr> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
     let four =
@@ -55,7 +60,8 @@ fn choose(mut all: Vec<IpAddr>, routed: &[IpAddr], shared: &[IpAddr], routes: &s
     all
 }
 
-/// A route has device, destination, five other columns, and mask. Its addresses are hexadecimal, in the machine's byte order.
+/// A route has device, destination, five other columns, and mask. Its addresses are hexadecimal, in
+/// the machine's byte order.
 fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
     let is_bridge = |device: &str| {
@@ -78,7 +84,8 @@ fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
     routes.lines().any(|route| covers(route) == Some(true))
 }
 
-/// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing (udp(7)).
+/// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing
+/// (udp(7)).
 fn sends_from(to: IpAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)

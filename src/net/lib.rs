@@ -1,4 +1,5 @@
-//! The network layer connects nodes to each other and resolves names. No other layer opens sockets to peers.
+//! The network layer connects nodes to each other and resolves names. No other layer opens sockets
+//! to peers.
 
 pub mod call;
 pub mod client;

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::IpAddr;
 
-/// Read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80 bytes.
+/// Read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80
+/// bytes.
 const NEIGHBOURS_BYTES_MAX: u64 = 128 * 1024;
 
 const LIST: &str = "/proc/net/arp";
 
-/// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses on directly attached
-/// networks.
+/// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses
+/// on directly attached networks.
 pub fn is_unassigned(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(_))
         && is_unanswered(&read(), address.to_canonical())
@@ -24,7 +25,8 @@ fn read() -> String {
     read.map_or_else(|_| String::new(), |_| list)
 }
 
-/// After a header line, the columns are address, type, flags and more. Flags of 0 mean that there was no reply.
+/// After a header line, the columns are address, type, flags and more. Flags of 0 mean that there
+/// was no reply.
 fn is_unanswered(list: &str, address: IpAddr) -> bool {
     list.lines().skip(1).any(|line| {
         let mut parts = line.split_whitespace();

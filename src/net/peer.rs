@@ -1,9 +1,10 @@
-//! The peer transport has one listener, and one connection for each lane to each known node. The sender dials, and a
-//! response returns on the connection of its request. Unknown nodes are refused. A caller without a certificate reaches
-//! only [`Inbox::guest`].
+//! The peer transport has one listener, and one connection for each lane to each known node. The
+//! sender dials, and a response returns on the connection of its request. Unknown nodes are
+//! refused. A caller without a certificate reaches only [`Inbox::guest`].
 //!
-//! The transport never retries or stores a message. It drops what it cannot send and tells the caller. Queues are
-//! bounded (`base::limits`): a full gossip queue drops its oldest message, and the other lanes refuse new ones.
+//! The transport never retries or stores a message. It drops what it cannot send and tells the
+//! caller. Queues are bounded (`base::limits`): a full gossip queue drops its oldest message, and
+//! the other lanes refuse new ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,8 +60,8 @@ mod tests;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent guest requests. Each costs a command of the control group.
 const GUESTS_MAX: usize = 8;
-/// How long the later of two incarnations of a node must be silent before the earlier one is admitted again. It exceeds
-/// any restart, so that the two do not alternate.
+/// How long the later of two incarnations of a node must be silent before the earlier one is
+/// admitted again. It exceeds any restart, so that the two do not alternate.
 const TWIN_REMEMBERED: Duration = Duration::from_secs(60);
 /// Concurrent crash senders. Each costs a synced file.
 const CRASH_SENDERS_MAX: usize = 4;
@@ -90,7 +91,8 @@ impl Settings {
     }
 }
 
-/// Handles incoming traffic. A panic in a message or request handler is counted and affects nothing else.
+/// Handles incoming traffic. A panic in a message or request handler is counted and affects nothing
+/// else.
 pub trait Inbox: Send + Sync + 'static {
     /// Must not block, because that stalls the whole connection.
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>);
@@ -109,14 +111,16 @@ pub trait Inbox: Send + Sync + 'static {
     /// Whether a peer with a valid certificate also has the key of the node that it names.
     fn has_its_key(&self, proof: &Proof) -> bool;
 
-    /// Whether an unknown node may use the control lane. The local member list may be stale, and its updates arrive on
-    /// that lane. False for a node that is known to be removed and to have lost its vote.
+    /// Whether an unknown node may use the control lane. The local member list may be stale, and
+    /// its updates arrive on that lane. False for a node that is known to be removed and to have
+    /// lost its vote.
     fn may_speak(&self, node: NodeId) -> bool;
 
     /// Reports two machines with one node id, which may be this node's.
     fn twin(&self, twin: DuplicateNode);
 
-    /// Why an unknown node is refused for good, as a message for that node. `None` if it may be admitted later.
+    /// Why an unknown node is refused for good, as a message for that node. `None` if it may be
+    /// admitted later.
     fn removed(&self, _node: NodeId) -> Option<String> {
         None
     }
@@ -162,7 +166,8 @@ pub enum CallError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneState {
-    /// The first dial, or the immediate redial after a healthy connection ended. Messages are queued.
+    /// The first dial, or the immediate redial after a healthy connection ended. Messages are
+    /// queued.
     Dialling,
     Up,
     /// Dialling failed and is retried. Messages are refused.
@@ -224,7 +229,8 @@ struct Peer {
     /// Whether [`Peers::know`] declared it a member. Otherwise it may use only the control lane.
     named: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// An address hint from [`Peers::find`], or from a dial for another node that reached this peer.
+    /// An address hint from [`Peers::find`], or from a dial for another node that reached this
+    /// peer.
     found: Mutex<Option<String>>,
     out: PerLane<OutLane>,
     inbound: PerLane<InLane>,
@@ -280,8 +286,9 @@ impl Peers {
         self.0.address
     }
 
-    /// Admits a node and keeps dialling it at `addresses` (`host:port`, the likeliest first). A later call replaces the
-    /// addresses. Returns false for this node itself, if there are too many peers, or while stopping.
+    /// Admits a node and keeps dialling it at `addresses` (`host:port`, the likeliest first). A
+    /// later call replaces the addresses. Returns false for this node itself, if there are too many
+    /// peers, or while stopping.
     pub fn know(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
         addresses.truncate(PEER_ADDRESSES_MAX);
         let shared = &self.0;
@@ -357,8 +364,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Queues a request before returning; the future only waits for the response. Dropping the future does not cancel
-    /// the request.
+    /// Queues a request before returning; the future only waits for the response. Dropping the
+    /// future does not cancel the request.
     pub fn call(
         &self,
         to: NodeId,
@@ -395,7 +402,8 @@ impl Peers {
         peers.values().map(|peer| peer.view()).collect()
     }
 
-    /// The median of the recent round trips to a peer. `None` until the connection has enough samples.
+    /// The median of the recent round trips to a peer. `None` until the connection has enough
+    /// samples.
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.out.of(dial::TIMED).round_trip()
@@ -441,8 +449,8 @@ impl Peers {
         &self.0.counters
     }
 
-    /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`, in both directions.
-    /// `None` means all nodes or all lanes.
+    /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`,
+    /// in both directions. `None` means all nodes or all lanes.
     pub fn cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
         // Same lock order as in `know`.
         let peers = self.0.peers.read();
@@ -459,7 +467,8 @@ impl Peers {
         }
     }
 
-    /// For tests and drills: drops each incoming request, response and message with this probability.
+    /// For tests and drills: drops each incoming request, response and message with this
+    /// probability.
     pub fn lose(&self, percent: u8) {
         self.0
             .lost_percent
@@ -540,8 +549,8 @@ impl Shared {
     fn find(&self, node: NodeId, address: String) {
         let Some(peer) = self.peer(node) else { return };
         let before = peer.found.lock().replace(address);
-        // Only for the first hint. Otherwise two peers that refuse, each found while dialling the other, would trigger
-        // redials without a pause.
+        // Only for the first hint. Otherwise two peers that refuse, each found while dialling the
+        // other, would trigger redials without a pause.
         if before.is_none() {
             peer.redial_lost();
         }

@@ -1,5 +1,6 @@
-//! Resolves names without libc, which in a static binary would load the host's name service modules. IP addresses,
-//! `localhost` and names in `/etc/hosts` need no DNS server, which may be down or not configured.
+//! Resolves names without libc, which in a static binary would load the host's name service
+//! modules. IP addresses, `localhost` and names in `/etc/hosts` need no DNS server, which may be
+//! down or not configured.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -64,8 +65,8 @@ pub fn servers() -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the address family that the
-/// file lacks, and does not start without a configured server.
+/// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the
+/// address family that the file lacks, and does not start without a configured server.
 fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();

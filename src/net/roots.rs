@@ -13,8 +13,8 @@ pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
-/// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities. `SSL_CERT_FILE` and
-/// `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.
+/// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities.
+/// `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.
 pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String> {
     if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
         let found = CertificateDer::pem_slice_iter(text.as_bytes())

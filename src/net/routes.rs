@@ -1,4 +1,5 @@
-//! Finds the interface that leads to an address. This reveals a VPN or route that diverts the traffic.
+//! Finds the interface that leads to an address. This reveals a VPN or route that diverts the
+//! traffic.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -26,8 +27,9 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
     out_of(&table, address).map(ToOwned::to_owned)
 }
 
-/// After a header line, the columns are interface, destination, gateway, flags, two counts, metric, mask and more.
-/// Addresses are in native byte order. The longest prefix wins, then the lowest metric.
+/// After a header line, the columns are interface, destination, gateway, flags, two counts, metric,
+/// mask and more. Addresses are in native byte order. The longest prefix wins, then the lowest
+/// metric.
 fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
     let routes = table.lines().skip(1).filter_map(|line| {

@@ -1,4 +1,5 @@
-//! Spawns the named tasks of this crate, and stops and awaits them together. No other file in the crate spawns.
+//! Spawns the named tasks of this crate, and stops and awaits them together. No other file in the
+//! crate spawns.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ impl Tasks {
         }
     }
 
-    /// Spawns a task that [`Tasks::close`] waits for. It must end by itself when [`Tasks::stopped`] returns.
+    /// Spawns a task that [`Tasks::close`] waits for. It must end by itself when [`Tasks::stopped`]
+    /// returns.
     pub(super) fn spawn(
         &self,
         name: &'static str,
@@ -42,7 +44,8 @@ impl Tasks {
         run(self.counted(tasks::once(name, task)))
     }
 
-    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it restarts the process.
+    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it
+    /// restarts the process.
     pub(super) fn vital(
         &self,
         name: &'static str,

@@ -1,6 +1,7 @@
-//! Authenticates peers with TLS 1.3. The cluster's authority issues certificates that name cluster and node, and the
-//! dialler checks that it reached the intended node. The listener admits callers without a certificate as guests. An
-//! invalid certificate ends the handshake. Sessions never resume, so every connection is checked.
+//! Authenticates peers with TLS 1.3. The cluster's authority issues certificates that name cluster
+//! and node, and the dialler checks that it reached the intended node. The listener admits callers
+//! without a certificate as guests. An invalid certificate ends the handshake. Sessions never
+//! resume, so every connection is checked.
 
 use std::io;
 use std::sync::Arc;
@@ -94,7 +95,8 @@ impl PeerTls {
         })
     }
 
-    /// Performs the server's handshake. Also returns the caller's id if it presented a valid certificate.
+    /// Performs the server's handshake. Also returns the caller's id if it presented a valid
+    /// certificate.
     pub async fn accept(
         &self,
         tcp: TcpStream,
@@ -128,8 +130,8 @@ impl PeerTls {
     }
 }
 
-/// Performs the handshake without a client certificate. Accepts any node of the cluster whose authority has this
-/// SHA-256.
+/// Performs the handshake without a client certificate. Accepts any node of the cluster whose
+/// authority has this SHA-256.
 pub(super) async fn dial_as_guest(
     tcp: TcpStream,
     sha256: [u8; 32],
@@ -150,7 +152,8 @@ pub(super) async fn dial_as_guest(
     connect(&TlsConnector::from(Arc::new(ready(client))), name, tcp).await
 }
 
-/// The node that a failed dial reached instead, according to its certificate. It has not proved that it has the key.
+/// The node that a failed dial reached instead, according to its certificate. It has not proved
+/// that it has the key.
 pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
     match inner(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
@@ -237,7 +240,8 @@ fn named(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
     certificate::read(der).and_then(|facts| certificate::peer(&facts))
 }
 
-/// Checks chain, validity period and usage. Peer certificates are client certificates, on both sides of a connection.
+/// Checks chain, validity period and usage. Peer certificates are client certificates, on both
+/// sides of a connection.
 fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder
@@ -246,7 +250,8 @@ fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> 
         .map_err(|error| Error::General(error.to_string()))
 }
 
-/// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is `None`.
+/// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is
+/// `None`.
 #[derive(Debug)]
 struct Peers {
     cluster: Option<ClusterId>,

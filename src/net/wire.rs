@@ -1,5 +1,5 @@
-//! Defines and encodes the frames between nodes, without I/O. [`decode`] reads them, and [`hello`] defines the
-//! handshake.
+//! Defines and encodes the frames between nodes, without I/O. [`decode`] reads them, and [`hello`]
+//! defines the handshake.
 //!
 //! ```text
 //!  0  u32  length of all that follows          all numbers little-endian
@@ -10,10 +10,11 @@
 //!  …       body
 //! ```
 //!
-//! A long message spans consecutive frames. The last has the message's kind, and the others have the kind Part.
+//! A long message spans consecutive frames. The last has the message's kind, and the others have
+//! the kind Part.
 //!
-//! The checksum detects corruption before encryption, which TLS cannot. This layout never changes for Hello and
-//! Refusal, so any two releases can tell each other why they are incompatible.
+//! The checksum detects corruption before encryption, which TLS cannot. This layout never changes
+//! for Hello and Refusal, so any two releases can tell each other why they are incompatible.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
@@ -228,8 +229,8 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// A message split into frames, ready to be queued. The heads are built outside the queue's lock, and the body is
-/// copied once.
+/// A message split into frames, ready to be queued. The heads are built outside the queue's lock,
+/// and the body is copied once.
 pub struct Ready<'a> {
     /// Empty unless the body is longer than one frame.
     parts: Vec<Piece<'a>>,

@@ -66,7 +66,8 @@ fn refusal(request: &Request) -> Response {
     Response::Refused(Why::NotYet)
 }
 
-/// The response of a node that is still opening its data. It tells the sender that the request had no effect.
+/// The response of a node that is still opening its data. It tells the sender that the request had
+/// no effect.
 fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
     let request = RequestFrame::decode(HistoryMark::split(bytes).1);
     let response = request.map_or(Response::Refused(Why::NotYet), |frame| {
@@ -99,7 +100,8 @@ impl Node {
             }
             Ok(question) => {
                 self.cluster.hear_stamp(question.stamp);
-                // Take the floor before anything is read, so that the answer's data is at least as new.
+                // Take the floor before anything is read, so that the answer's data is at least as
+                // new.
                 let partition = question.partition();
                 let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
                 (partition, floor, self.respond(from, question).await)
@@ -125,7 +127,8 @@ impl Node {
         .encode()
     }
 
-    /// Whether the ids in a request mean the same here. For data, this node first waits until it can tell.
+    /// Whether the ids in a request mean the same here. For data, this node first waits until it
+    /// can tell.
     async fn shares_history(&self, mark: Option<HistoryMark>, question: &RequestFrame) -> bool {
         let has_ids = !matches!(question.request, Request::Remember | Request::Diagnosis(_));
         let Some(mark) = mark.filter(|_| has_ids) else {
@@ -145,8 +148,8 @@ impl Node {
         !mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// This node's floor. A request for objects first raises it, because the requester would not store objects that
-    /// were read below its own floor.
+    /// This node's floor. A request for objects first raises it, because the requester would not
+    /// store objects that were read below its own floor.
     fn floor_for(&self, partition: PartitionId, question: &RequestFrame) -> u64 {
         if matches!(
             question.request,
@@ -174,7 +177,8 @@ impl Node {
         }
     }
 
-    /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
+    /// Rare requests are boxed: every read and write allocates and moves a future as large as the
+    /// largest branch.
     #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
     async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
         if is_about_no_data(&question.request) {

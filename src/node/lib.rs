@@ -1,5 +1,5 @@
-//! [`Node`] opens a data directory, builds the subsystems, holds them, and passes them the messages of other nodes. The
-//! API and the console call the subsystems directly.
+//! [`Node`] opens a data directory, builds the subsystems, holds them, and passes them the messages
+//! of other nodes. The API and the console call the subsystems directly.
 
 use std::borrow::Borrow;
 use std::ops::Deref;
@@ -99,10 +99,12 @@ mod dispatch;
 pub mod migrate;
 pub mod open;
 
-/// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in [`Parts`], as [`Backups`] is.
+/// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in
+/// [`Parts`], as [`Backups`] is.
 ///
-/// The trait object hides the parts' types from the compiler, which would otherwise walk all of them to prove each
-/// handler `Send`, and instantiate their destructors in each crate that drops a `Node`.
+/// The trait object hides the parts' types from the compiler, which would otherwise walk all of
+/// them to prove each handler `Send`, and instantiate their destructors in each crate that drops a
+/// `Node`.
 #[derive(Clone)]
 pub struct Node(Arc<dyn Borrow<Parts> + Send + Sync>);
 
@@ -210,8 +212,8 @@ pub struct Parts {
 }
 
 impl Node {
-    /// Flushes queued writes, checkpoints the index, and closes the store and then the control group. Blocks. Call it
-    /// when no request is left.
+    /// Flushes queued writes, checkpoints the index, and closes the store and then the control
+    /// group. Blocks. Call it when no request is left.
     pub fn close(&self) {
         self.store.close();
         self.cluster.hints.close();

@@ -1,5 +1,5 @@
-//! Raises the format level of a cluster that was stopped on release 0.1.0 to 0.4.0, or on 0.5.0 below level 3, before
-//! this node serves. `proto::migrate::raise` decides each step.
+//! Raises the format level of a cluster that was stopped on release 0.1.0 to 0.4.0, or on 0.5.0
+//! below level 3, before this node serves. `proto::migrate::raise` decides each step.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(100);
-/// The others go on without a member that has been down, or up without announcing itself, for this long.
+/// The others go on without a member that has been down, or up without announcing itself, for this
+/// long.
 const SETTLED_AFTER: Duration = Duration::from_secs(15);
 /// How often the log says what this node waits for.
 const REMINDER_EVERY: Duration = Duration::from_secs(20);
@@ -64,7 +65,8 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         if let Some(obstacle) = obstacle
             && time::mono() >= remind_at
         {
-            // Otherwise `systemctl start` would block until the operator has started the next machine.
+            // Otherwise `systemctl start` would block until the operator has started the next
+            // machine.
             service::is_ready();
             remind_at = time::mono() + REMINDER_EVERY;
             tracing::warn!(

@@ -1,5 +1,5 @@
-//! Opens a node from its data directory: identity, control state and store. A new directory becomes a cluster of one.
-//! An interrupted first start resumes.
+//! Opens a node from its data directory: identity, control state and store. A new directory becomes
+//! a cluster of one. An interrupted first start resumes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -59,8 +59,8 @@ mod incarnation;
 mod tests;
 mod unused;
 
-/// How long a start waits for a data directory that another process has locked. A killed process releases the lock only
-/// when its last disk write has ended.
+/// How long a start waits for a data directory that another process has locked. A killed process
+/// releases the lock only when its last disk write has ended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
@@ -78,7 +78,8 @@ pub struct NodeOptions {
     pub zone: Option<String>,
     /// The node's relative share of the data. `None` keeps the recorded weight.
     pub weight: Option<u32>,
-    /// Whether layout plans wait for an operator, in the whole cluster. `None` keeps the cluster's setting.
+    /// Whether layout plans wait for an operator, in the whole cluster. `None` keeps the cluster's
+    /// setting.
     pub plans_wait: Option<bool>,
     /// The rest of the machine's own configuration.
     pub config: Config,
@@ -117,7 +118,8 @@ pub enum NodeOpenError {
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
     )]
     Outgrown(NodeId),
-    /// The node has peers but no listener for them. `may_pass` says whether a later start may succeed.
+    /// The node has peers but no listener for them. `may_pass` says whether a later start may
+    /// succeed.
     #[error(
         "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
          address with --peer-listen"
@@ -222,8 +224,9 @@ pub async fn open(
     unused::finish(&dir)?;
     let identity_dir = dir.sub("identity");
     let mut others = BTreeSet::new();
-    // A copied directory would act under another machine's identity. So check before any peer connection, and before
-    // `Stage::Holds` makes the supervisor treat the directory as this node's. It does not report such an exit to peers.
+    // A copied directory would act under another machine's identity. So check before any peer
+    // connection, and before `Stage::Holds` makes the supervisor treat the directory as this
+    // node's. It does not report such an exit to peers.
     if let Ok(Some(known)) = identity::read(&identity_dir)
         && known.born
     {
@@ -358,7 +361,8 @@ async fn arrive(
     identity_dir: &Path,
 ) -> Result<Arrival, NodeOpenError> {
     let known = identity::read(identity_dir)?;
-    // Bind before anything is created or requested, because a port in use is the most common mistake.
+    // Bind before anything is created or requested, because a port in use is the most common
+    // mistake.
     let listener = listen(options, known.as_ref())?;
     let reached = reached(options, listener.as_ref());
     let advertised = advertised(&reached);
@@ -368,8 +372,8 @@ async fn arrive(
         {
             unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
-        // The node was admitted, but exited before the cluster's state arrived. Its advertised address may have been
-        // wrong.
+        // The node was admitted, but exited before the cluster's state arrived. Its advertised
+        // address may have been wrong.
         (Some(identity), Some(token)) if identity.joined && !identity.born => {
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
@@ -410,7 +414,8 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
     }
 }
 
-/// A single node starts even if it cannot listen for peers: another node on this machine may have the port.
+/// A single node starts even if it cannot listen for peers: another node on this machine may have
+/// the port.
 fn listen(
     options: &NodeOptions,
     known: Option<&Identity>,
@@ -445,7 +450,8 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
     Ok(())
 }
 
-/// Refuses to start a cluster member without a peer listener. It would look healthy and take part in nothing.
+/// Refuses to start a cluster member without a peer listener. It would look healthy and take part
+/// in nothing.
 fn refuse_to_be_deaf(
     options: &NodeOptions,
     way: &Way,
@@ -464,7 +470,8 @@ fn refuse_to_be_deaf(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // An address may appear late after a boot, and systemd does not restart after a configuration error.
+    // An address may appear late after a boot, and systemd does not restart after a configuration
+    // error.
     Err(NodeOpenError::Deaf {
         why,
         may_pass: options.peer_listen.is_some(),
@@ -489,8 +496,8 @@ fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Decl
     }
 }
 
-/// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard listener stands for
-/// all addresses of this machine.
+/// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard
+/// listener stands for all addresses of this machine.
 fn reached(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
     let at = listener.and_then(|settings| settings.listener.local_addr().ok());
     let Some(at) = at else {
@@ -610,8 +617,8 @@ async fn open_group(
     Ok((group, report))
 }
 
-/// Keeps a voter from voting until `cluster::durability` has confirmed that it has lost no earlier promise. Call it
-/// before the group handles messages. Returns whether there are other voters.
+/// Keeps a voter from voting until `cluster::durability` has confirmed that it has lost no earlier
+/// promise. Call it before the group handles messages. Returns whether there are other voters.
 fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
@@ -625,7 +632,8 @@ fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> b
     others_vote
 }
 
-/// Gives the transport the peers that the join response named, and the members in the control state.
+/// Gives the transport the peers that the join response named, and the members in the control
+/// state.
 fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     for neighbour in neighbours {
         peers.know(neighbour.node, neighbour.addresses);
@@ -652,7 +660,8 @@ async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
     }
 }
 
-/// Refuses to create a node over the data of one whose identity file is lost, because that would recreate its index.
+/// Refuses to create a node over the data of one whose identity file is lost, because that would
+/// recreate its index.
 fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
     let path = dir.sub("identity").join("node.json");
     for name in ["journal", "control", "index"] {

@@ -1,8 +1,8 @@
-//! Compares the digests that nodes report. A node that is a few commands behind is only late. Two nodes with different
-//! state after the same commands have diverged, which must never happen.
+//! Compares the digests that nodes report. A node that is a few commands behind is only late. Two
+//! nodes with different state after the same commands have diverged, which must never happen.
 //!
-//! Digests are comparable only within one release and at one log index. Stored values are left to anti-entropy, because
-//! nodes own different partitions.
+//! Digests are comparable only within one release and at one log index. Stored values are left to
+//! anti-entropy, because nodes own different partitions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
-//! The alarm board turns findings into alarms. It raises an alarm once a finding has lasted long enough, and clears it
-//! once the finding has been absent long enough. It folds an alarm under the alarm that caused it. The caller supplies
-//! findings and time.
+//! The alarm board turns findings into alarms. It raises an alarm once a finding has lasted long
+//! enough, and clears it once the finding has been absent long enough. It folds an alarm under the
+//! alarm that caused it. The caller supplies findings and time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,7 +70,8 @@ pub struct Finding {
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
-    /// How long the finding must last to become an alarm. The delay of its code applies if that is longer.
+    /// How long the finding must last to become an alarm. The delay of its code applies if that is
+    /// longer.
     pub doubt_ms: u64,
     pub facts: AlarmFacts,
 }
@@ -160,8 +161,8 @@ impl AlarmDocument {
     }
 }
 
-/// The prefix for the cause of an alarm that a machine raises about itself. It names the machine, because other
-/// machines show the alarm too.
+/// The prefix for the cause of an alarm that a machine raises about itself. It names the machine,
+/// because other machines show the alarm too.
 pub fn machine_prefix(name: &str) -> String {
     format!("Machine `{name}`: ")
 }
@@ -209,7 +210,8 @@ pub struct Moment {
 }
 
 impl Board {
-    /// Raises and clears alarms according to the current findings. A second call at the same moment changes nothing.
+    /// Raises and clears alarms according to the current findings. A second call at the same moment
+    /// changes nothing.
     pub fn update(&mut self, found: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         for finding in found {
@@ -297,7 +299,8 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes only one SNMP trap.
+    /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes
+    /// only one SNMP trap.
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
         // No node has the number 0.
@@ -350,7 +353,8 @@ impl Alarm {
 
 /// Whether two nodes' facts for one shared code describe the same cause.
 pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
-    // These alarms name no resource, such as a sink or a bucket, so compare the digests of their causes.
+    // These alarms name no resource, such as a sink or a bucket, so compare the digests of their
+    // causes.
     if matches!(
         code,
         Code::BackupFailed

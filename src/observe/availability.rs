@@ -1,11 +1,13 @@
-//! Measures the share of time in which all data could be read and written. Each machine records what it saw. A moment
-//! is up if any machine saw it so, because the smaller side of a split cannot know. A moment that no machine saw is down.
+//! Measures the share of time in which all data could be read and written. Each machine records
+//! what it saw. A moment is up if any machine saw it so, because the smaller side of a split cannot
+//! know. A moment that no machine saw is down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
 
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
-/// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record covers less time.
+/// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record
+/// covers less time.
 const SPANS_MAX: usize = 2000;
 /// A machine checks each second. One whose last check is older than this has stopped.
 const NEXT_LOOK_MS: u64 = 2000;
@@ -78,7 +80,8 @@ impl Summary {
             .collect();
         sort::by_key(&mut spans, |span| span.from_ms);
         let up = || spans.iter().filter(|span| span.cause.is_none());
-        // End where all running machines have checked, because any machine's next check may show that the rest was up.
+        // End where all running machines have checked, because any machine's next check may show
+        // that the rest was up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)

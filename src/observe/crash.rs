@@ -1,5 +1,5 @@
-//! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on disk and between
-//! nodes. Its size is bounded by construction, and it says what was cut.
+//! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on
+//! disk and between nodes. Its size is bounded by construction, and it says what was cut.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -120,8 +120,9 @@ impl CrashId {
         (fits && parts.next().is_none()).then(|| Self(text.to_owned()))
     }
 
-    /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock and counts as old: otherwise it
-    /// would stay the newest, and push real ones out. A peer in the wrong time zone is less than a day ahead.
+    /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock
+    /// and counts as old: otherwise it would stay the newest, and push real ones out. A peer in the
+    /// wrong time zone is less than a day ahead.
     pub fn rank(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -130,8 +131,8 @@ impl CrashId {
         )
     }
 
-    /// When the report was made. For a run whose end was not recorded, that is the next start, long after
-    /// [`Report::at`].
+    /// When the report was made. For a run whose end was not recorded, that is the next start, long
+    /// after [`Report::at`].
     pub fn made_ms(&self) -> u64 {
         self.0
             .get(..TIME_DIGITS)
@@ -196,7 +197,8 @@ pub struct Report {
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
-    /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its last sign of life.
+    /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its
+    /// last sign of life.
     #[schemars(transform = schema::time)]
     pub at: String,
     /// The same in milliseconds since 1970.
@@ -250,7 +252,8 @@ pub struct Report {
     pub threads: Vec<String>,
     #[serde(default)]
     pub uptime_ms: u64,
-    /// For a run whose end was not recorded, its start in milliseconds since 1970 by that machine's clock.
+    /// For a run whose end was not recorded, its start in milliseconds since 1970 by that machine's
+    /// clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     #[serde(default)]
@@ -364,7 +367,8 @@ impl Report {
     /// Adds the fingerprint, and makes the report printable and bounded.
     #[must_use]
     pub fn finish(self) -> Self {
-        // The reason names the app's version, and `2.0` or `2.0.0-beta` must give the same fingerprint as `1.0.0`.
+        // The reason names the app's version, and `2.0` or `2.0.0-beta` must give the same
+        // fingerprint as `1.0.0`.
         let reason = match &self.app_version {
             Some(version) => self
                 .reason
@@ -506,8 +510,9 @@ impl Short {
     }
 }
 
-/// Removes the code that creates the first user. It appears on standard error, and reports leave the site for support.
-/// This also runs when a report is read, because older releases stored the code.
+/// Removes the code that creates the first user. It appears on standard error, and reports leave
+/// the site for support. This also runs when a report is read, because older releases stored the
+/// code.
 fn hide_code(line: &mut String) {
     if let Some((before, rest)) = line.split_once(" code=\"") {
         *line = format!(
@@ -517,8 +522,8 @@ fn hide_code(line: &mut String) {
     }
 }
 
-/// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the direction of text, or
-/// needs more than one escape byte in JSON.
+/// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the
+/// direction of text, or needs more than one escape byte in JSON.
 pub fn line(text: String, max: usize) -> String {
     let bad = |c: char| {
         c.is_control()
@@ -543,7 +548,8 @@ pub fn line(text: String, max: usize) -> String {
     text
 }
 
-/// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
+/// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of
+/// Ringfort or the app.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     let own = own_frames(kind, backtrace).map(|frame| {
         if kind == Kind::App {
@@ -618,8 +624,8 @@ fn normal(reason: &str) -> String {
     normal
 }
 
-/// Extracts the function names from a backtrace of the standard library, without source locations. Ringfort's crates
-/// get the names that users know.
+/// Extracts the function names from a backtrace of the standard library, without source locations.
+/// Ringfort's crates get the names that users know.
 pub fn frames(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
         let number = line.split(':').next().unwrap_or_default();

@@ -1,6 +1,6 @@
-//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds the latest events
-//! under consecutive numbers. A subscriber that reconnects gets the events that it missed, or learns that some are
-//! gone.
+//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds
+//! the latest events under consecutive numbers. A subscriber that reconnects gets the events that
+//! it missed, or learns that some are gone.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,13 +20,14 @@ pub mod presence;
 #[cfg(test)]
 mod tests;
 
-/// Events kept for subscribers that reconnect: about a day's worth in a changing cluster, or 300 KiB.
+/// Events kept for subscribers that reconnect: about a day's worth in a changing cluster, or 300
+/// KiB.
 const EVENTS_KEPT: usize = 1000;
 /// Repairs are reported after this many consecutive checks without a new repair.
 const REPAIR_IDLE_CHECKS: u8 = 3;
-/// A node's repairs within this time become one timeline entry. That allows thirty entries an hour, so a page of the
-/// timeline spans hours even if all nodes repair constantly. The delay is short enough for the entry to be linked to
-/// its cause (`TIMELINE_CAUSE_MS`).
+/// A node's repairs within this time become one timeline entry. That allows thirty entries an hour,
+/// so a page of the timeline spans hours even if all nodes repair constantly. The delay is short
+/// enough for the entry to be linked to its cause (`TIMELINE_CAUSE_MS`).
 const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -211,8 +212,8 @@ pub struct Event {
     pub node: Option<NodeId>,
     pub code: Option<&'static str>,
     pub text: String,
-    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's number, for example.
-    /// 0 if there is no such number.
+    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's
+    /// number, for example. 0 if there is no such number.
     pub epoch: u64,
     /// The user who requested the change.
     pub by: Option<String>,
@@ -360,7 +361,8 @@ pub struct Repaired {
     pub over_ms: u64,
 }
 
-/// Counts repairs until they pause. Recurring repairs are reported together, so that they do not fill the timeline.
+/// Counts repairs until they pause. Recurring repairs are reported together, so that they do not
+/// fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Repairs {
     last_total: u64,
@@ -372,8 +374,8 @@ pub struct Repairs {
 }
 
 impl Repairs {
-    /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the last report was
-    /// recent.
+    /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the
+    /// last report was recent.
     pub fn look(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
         let new = count.saturating_sub(self.last_total);
         if new > 0 {
@@ -619,13 +621,14 @@ pub struct NumberedEvent {
     pub at_ms: u64,
     /// The event's position in the timeline.
     pub stamp: Stamp,
-    /// How many entries directly before this event were dropped because the queue to the disk was full.
+    /// How many entries directly before this event were dropped because the queue to the disk was
+    /// full.
     pub lost_before: u64,
     pub event: Event,
 }
 
-/// The tail of the timeline in memory: the last `EVENTS_KEPT` events of any kind, and the last `EVENTS_KEPT`
-/// persistent events.
+/// The tail of the timeline in memory: the last `EVENTS_KEPT` events of any kind, and the last
+/// `EVENTS_KEPT` persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last: u64,
@@ -641,8 +644,8 @@ pub struct EventReplay {
 }
 
 impl RecentEvents {
-    /// Adds the event that follows [`Self::last`]. Transient events never evict persistent events, which may not have
-    /// reached the disk.
+    /// Adds the event that follows [`Self::last`]. Transient events never evict persistent events,
+    /// which may not have reached the disk.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last = event.seq;
         self.events.push_back(event);
@@ -671,7 +674,8 @@ impl RecentEvents {
         self.last
     }
 
-    /// The events after `seq`. A number that was never issued comes from another node or run, and counts as a gap.
+    /// The events after `seq`. A number that was never issued comes from another node or run, and
+    /// counts as a gap.
     pub fn after(&self, seq: u64) -> EventReplay {
         let missed = seq > self.last || seq < self.expired();
         let from = if missed { self.expired() } else { seq };

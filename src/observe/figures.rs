@@ -1,5 +1,6 @@
-//! Defines the measurements that explain a node's last minutes. A sample is a log [`Record`] with the target
-//! [`TARGET`], so the black box stores it like any line. It omits values that are zero or unknown.
+//! Defines the measurements that explain a node's last minutes. A sample is a log [`Record`] with
+//! the target [`TARGET`], so the black box stores it like any line. It omits values that are zero
+//! or unknown.
 
 use std::collections::BTreeMap;
 
@@ -113,7 +114,8 @@ impl Look {
         }
     }
 
-    /// `None` if the record is not a sample. Unknown fields are ignored, because a later release may measure more.
+    /// `None` if the record is not a sample. Unknown fields are ignored, because a later release
+    /// may measure more.
     pub fn of_record(record: &Record) -> Option<Self> {
         let read = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;

@@ -1,5 +1,5 @@
-//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. It reports the count now
-//! and then with a line that passes, or once the site is quiet.
+//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. It
+//! reports the count now and then with a line that passes, or once the site is quiet.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 const LOG_SITE_BURST: u32 = 500;
 /// The sustained rate of one call site. Beyond it a count says enough.
 const LOG_SITE_PER_SECOND: u32 = 50;
-/// The shortest interval between reports of a site's dropped lines, and the quiet time after which they are reported
-/// without a line.
+/// The shortest interval between reports of a site's dropped lines, and the quiet time after which
+/// they are reported without a line.
 const LOG_SITE_TELL_MS: u64 = 1000;
 
 /// The tokens that one line costs.

@@ -1,12 +1,12 @@
-//! A log record holds one line with its node, time and level. This module encodes, parses, filters, merges and displays
-//! records.
+//! A log record holds one line with its node, time and level. This module encodes, parses, filters,
+//! merges and displays records.
 //!
 //! ```text
 //! {"stamp":"019ac2…0001","node":1,"n":12,"level":"info","target":"a::b","message":"…","fields":{"k":"v"},"spans":["s"]}
 //! ```
 //!
-//! The order of the members is part of the format, because the first five are read without a parser. Empty fields and
-//! spans are omitted.
+//! The order of the members is part of the format, because the first five are read without a
+//! parser. Empty fields and spans are omitted.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// A longer message is cut, with a note. Twice this still fits a line, which leaves room for escapes.
+/// A longer message is cut, with a note. Twice this still fits a line, which leaves room for
+/// escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
 /// The limit on fields, and on spans. No call has half as many.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
@@ -66,7 +67,8 @@ impl Record {
         }
     }
 
-    /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is cut, with a note.
+    /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is
+    /// cut, with a note.
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
         record.fit(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
@@ -142,7 +144,8 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
-/// One bit for the target and one for each parent path, so that a search by any of them can skip blocks.
+/// One bit for the target and one for each parent path, so that a search by any of them can skip
+/// blocks.
 pub fn target_marks(target: &str) -> u128 {
     let above = target
         .match_indices("::")

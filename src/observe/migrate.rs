@@ -1,4 +1,5 @@
-//! Tests that the crash reports of release 0.1.0 are read. `proto::migrate` has the conversions that old records need.
+//! Tests that the crash reports of release 0.1.0 are read. `proto::migrate` has the conversions
+//! that old records need.
 
 use serde_json::Value;
 

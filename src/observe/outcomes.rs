@@ -1,6 +1,7 @@
-//! Time series of outcomes: the results that clients got for their requests. Each machine keeps a [`history`].
-//! `shift` compares one series of the whole cluster with its own past, and [`trends`] chooses which shifts to report.
-//! [`faults`] finds what fails or has slowed down, and [`causes`] orders all of these along their [`dependencies`].
+//! Time series of outcomes: the results that clients got for their requests. Each machine keeps a
+//! [`history`]. `shift` compares one series of the whole cluster with its own past, and [`trends`]
+//! chooses which shifts to report. [`faults`] finds what fails or has slowed down, and [`causes`]
+//! orders all of these along their [`dependencies`].
 
 pub mod causes;
 pub mod dependencies;
@@ -17,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS};
 
-// The activity names that some rule depends on. Histories store these names and programs match them, so they must not
-// change.
+// The activity names that some rule depends on. Histories store these names and programs match
+// them, so they must not change.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
@@ -48,16 +49,19 @@ pub const EMPTY: &str = "empty";
 pub const NOTHING_NEW: &str = "nothing_new";
 /// The client closed its connection before the end of the response.
 pub const BROKE_OFF: &str = "broke_off";
-/// The app's work for a visitor was refused for that visitor's input or limits. Anybody can cause this.
+/// The app's work for a visitor was refused for that visitor's input or limits. Anybody can cause
+/// this.
 pub const VISITOR_REFUSED: &str = "visitor_refused";
-/// The `detail` of a call to a server that has no address, or one that the setting `may_call` forbids.
+/// The `detail` of a call to a server that has no address, or one that the setting `may_call`
+/// forbids.
 pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge that is reported when it falls, such as the number of present devices.
 pub const PRESENT: &str = "present";
 /// The `result` of a gauge that is reported when it rises, such as the number of waiting jobs.
 pub const WAITING: &str = "waiting";
 
-/// Whether a series is a counter or a gauge. Histories store this, so variants are appended, never reordered.
+/// Whether a series is a counter or a gauge. Histories store this, so variants are appended, never
+/// reordered.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
@@ -72,8 +76,8 @@ pub enum Measure {
     ClusterLevel,
 }
 
-/// Identifies one series. Its texts come from the program or from configured names, never from a request. Any of them
-/// may be empty.
+/// Identifies one series. Its texts come from the program or from configured names, never from a
+/// request. Any of them may be empty.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
@@ -92,7 +96,8 @@ pub struct Series {
     pub measure: Measure,
 }
 
-/// What a result means for the client. Trends are sorted in this order, so the most informative variant comes first.
+/// What a result means for the client. Trends are sorted in this order, so the most informative
+/// variant comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Meaning {
     Failed,
@@ -130,10 +135,12 @@ impl Series {
         Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
     }
 
-    /// The meaning of the result, and a verb phrase that describes it. A plain problem code has no phrase.
+    /// The meaning of the result, and a verb phrase that describes it. A plain problem code has no
+    /// phrase.
     fn interpret(&self) -> (Meaning, Option<&'static str>) {
         let (meaning, phrase) = match self.result.as_str() {
-            // Tools and standby instances of a program poll at arbitrary rates, so a change of rate means nothing.
+            // Tools and standby instances of a program poll at arbitrary rates, so a change of rate
+            // means nothing.
             OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
             // The calls of the app show the same change, and name the caller.
             OK if self.kind == EXPORT && self.object == HANDLER => (Meaning::Idle, "succeed"),
@@ -194,7 +201,8 @@ impl Series {
         [app, object, caller].into_iter().flatten().collect()
     }
 
-    /// The part of the site in which the series is counted. Its name is empty if there is no such object.
+    /// The part of the site in which the series is counted. Its name is empty if there is no such
+    /// object.
     pub fn component(&self) -> Option<Resource> {
         match self.activity.as_str() {
             APP_CALLS => Some(Resource::APP),
@@ -214,8 +222,8 @@ impl Series {
         !self.token.is_empty() && !self.is_nested() && !is_batch
     }
 
-    /// How far the counted work is from the request that causes it. When several rates fall together, the lowest stage
-    /// is the origin.
+    /// How far the counted work is from the request that causes it. When several rates fall
+    /// together, the lowest stage is the origin.
     fn stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_TRIES | "starts of jobs" | "job runs" => 3,
@@ -227,8 +235,9 @@ impl Series {
         }
     }
 
-    /// Whether the result is one that a healthy site does not produce. A failed condition, a missing key or a 4xx of the
-    /// app can be routine, so they are reported only when their rate changes.
+    /// Whether the result is one that a healthy site does not produce. A failed condition, a
+    /// missing key or a 4xx of the app can be routine, so they are reported only when their rate
+    /// changes.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // Anybody can send these.
@@ -249,7 +258,8 @@ impl Series {
         }
     }
 
-    /// Whether a device or program has sent a request that is invalid, or beyond its rights or limits.
+    /// Whether a device or program has sent a request that is invalid, or beyond its rights or
+    /// limits.
     pub fn is_client_error(&self) -> bool {
         let code = self.result.as_str();
         let is_4xx = ["bad_", "no_such_", "too_many_"]
@@ -267,7 +277,8 @@ impl Series {
         is_4xx && self.is_request()
     }
 
-    /// Whether the result comes from the state of the machines, and from nothing that a user has defined or written.
+    /// Whether the result comes from the state of the machines, and from nothing that a user has
+    /// defined or written.
     pub fn is_outage(&self) -> bool {
         [
             "no_quorum",

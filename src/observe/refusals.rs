@@ -1,5 +1,6 @@
-//! Counts refused requests by code, token and bucket, and decides which of these groups keep failing. A group's share of
-//! the traffic does not matter: ten broken meters among a million are still broken.
+//! Counts refused requests by code, token and bucket, and decides which of these groups keep
+//! failing. A group's share of the traffic does not matter: ten broken meters among a million are
+//! still broken.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -17,7 +18,8 @@ pub const GROUPS_MAX: usize = 256;
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// A group has stopped failing after three of its longest pauses, but not sooner than this.
 const OVER_MS_MIN: u64 = 15_000;
-/// This many refusals over this many milliseconds come from a program, not from a person who mistypes.
+/// This many refusals over this many milliseconds come from a program, not from a person who
+/// mistypes.
 const MANY: (u64, u64) = (20, 30_000);
 /// The same for a token that the cluster issued: one device that tries every half minute.
 const FEW: (u64, u64) = (5, 120_000);
@@ -160,7 +162,8 @@ impl Table {
         (streak.count, streak.last_ms) = (streak.count + 1, streak.last_ms.max(steady_ms));
     }
 
-    /// Drops a group that has stopped, or else the smallest. So a client that invents names pushes out only its own rows.
+    /// Drops a group that has stopped, or else the smallest. So a client that invents names pushes
+    /// out only its own rows.
     fn make_room(&mut self, steady_ms: u64) {
         if self.rows.len() < GROUPS_MAX {
             return;

@@ -1,5 +1,5 @@
-//! Decides when the rescue console replaces a worker that fails at every start. Also defines what the supervisor passes
-//! to the console, and the advice for each cause.
+//! Decides when the rescue console replaces a worker that fails at every start. Also defines what
+//! the supervisor passes to the console, and the advice for each cause.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::flight::cut;
 use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
-/// A worker that ran this long counts as healthy. Only a start with a very long replay takes longer.
+/// A worker that ran this long counts as healthy. Only a start with a very long replay takes
+/// longer.
 const WELL_AFTER: Duration = Duration::from_secs(30);
 /// The limit on the handover, an environment variable with some numbers and one reason.
 const RESCUE_WORD_BYTES_MAX: usize = 16 * 1024;

@@ -1,5 +1,6 @@
-//! Limits how often a task may fail before the whole process restarts. The first restart is immediate, and later ones
-//! back off. Frequent failures point to a cause that restarting the task cannot fix.
+//! Limits how often a task may fail before the whole process restarts. The first restart is
+//! immediate, and later ones back off. Frequent failures point to a cause that restarting the task
+//! cannot fix.
 //!
 //! Source: the restart intensity of Erlang's supervisors.
 
@@ -8,8 +9,8 @@ use std::time::Duration;
 
 use ringfort_base::time;
 
-/// Failures of a task within [`RESTARTS_WITHIN`] before the process restarts. The pauses add up to 1.5 s, enough for a
-/// transient fault.
+/// Failures of a task within [`RESTARTS_WITHIN`] before the process restarts. The pauses add up to
+/// 1.5 s, enough for a transient fault.
 const RESTARTS_MAX: usize = 5;
 const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 

@@ -1,6 +1,6 @@
-//! One table describes all state that nodes share or hold for each other: its kind, purpose and cost, and what stops
-//! without it. The API and the command line show it. Sizes are counted from the state field by field, so none can be
-//! forgotten.
+//! One table describes all state that nodes share or hold for each other: its kind, purpose and
+//! cost, and what stops without it. The API and the command line show it. Sizes are counted from
+//! the state field by field, so none can be forgotten.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! The timeline lists changes and links each to its cause. Every node records what it sees, and the queried node merges
-//! the records. Reports of the same change become one entry. Rules find causes across nodes.
+//! The timeline lists changes and links each to its cause. Every node records what it sees, and the
+//! queried node merges the records. Reports of the same change become one entry. Rules find causes
+//! across nodes.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +19,14 @@ pub mod changes;
 #[cfg(test)]
 mod tests;
 
-/// Reports of the same change within this time become one entry. The last node sees a change a few seconds after the
-/// first.
+/// Reports of the same change within this time become one entry. The last node sees a change a few
+/// seconds after the first.
 const TIMELINE_TOGETHER_MS: u64 = 10_000;
-/// A condition that ended longer than this before an event is not its cause. The margin is needed because an alarm is
-/// raised a few seconds after its cause.
+/// A condition that ended longer than this before an event is not its cause. The margin is needed
+/// because an alarm is raised a few seconds after its cause.
 const TIMELINE_OVER_MS: u64 = 5_000;
-/// How long after its alarms a machine's failure may be recorded. Separate tasks do the two, and on a busy node they
-/// drift apart.
+/// How long after its alarms a machine's failure may be recorded. Separate tasks do the two, and on
+/// a busy node they drift apart.
 const TIMELINE_LAG_MS: u64 = 2_000;
 
 /// The log target of entries.
@@ -34,8 +35,8 @@ pub const TARGET: &str = "timeline";
 /// `NODE.RUN.NUMBER`, of the reporting node.
 pub type EntryId = String;
 
-/// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target [`TARGET`], so the black
-/// box stores it like any line.
+/// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target
+/// [`TARGET`], so the black box stores it like any line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub id: EntryId,
@@ -47,8 +48,8 @@ pub struct Entry {
     /// The node that the entry is about, or `None` for the whole cluster.
     pub node: Option<NodeId>,
     pub code: Option<String>,
-    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's number, for example.
-    /// 0 if there is no such number.
+    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's
+    /// number, for example. 0 if there is no such number.
     pub epoch: u64,
     /// The user who requested the change.
     pub by: Option<String>,
@@ -73,7 +74,8 @@ impl Entry {
         self.stamp.ms()
     }
 
-    /// Converts the entry to a log record. `start_number` and `n` are the `RUN` and the `NUMBER` of its [`EntryId`].
+    /// Converts the entry to a log record. `start_number` and `n` are the `RUN` and the `NUMBER` of
+    /// its [`EntryId`].
     pub fn to_record(&self, start_number: u64, n: u64) -> Record {
         let fields = [
             ("kind", Some(self.kind.clone())),
@@ -151,8 +153,8 @@ impl Entry {
         self.code.as_deref().and_then(Code::named)
     }
 
-    /// Whether this is a crash that the node inferred at its next start, without knowing the cause. A peer's report
-    /// from the time of the crash is more precise.
+    /// Whether this is a crash that the node inferred at its next start, without knowing the cause.
+    /// A peer's report from the time of the crash is more precise.
     fn is_presumed_crash(&self) -> bool {
         self.facts.crash == Some(CrashCause::Unrecorded)
     }
@@ -164,7 +166,8 @@ impl Entry {
                 || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node by which reports are matched. `None` for a shared alarm, which many nodes raise for one cause.
+    /// The node by which reports are matched. `None` for a shared alarm, which many nodes raise for
+    /// one cause.
     fn merge_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::is_shared) {
             None
@@ -216,7 +219,8 @@ fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
     raise.map(|link| link.entry.id.clone())
 }
 
-/// Merges different nodes' reports of one change. A second report from the same node means that it happened again.
+/// Merges different nodes' reports of one change. A second report from the same node means that it
+/// happened again.
 fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
     let mut linked: Vec<Linked> = Vec::new();
     let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
@@ -262,8 +266,8 @@ fn is_duplicate(linked: &[Linked], at: usize, entry: &Entry) -> bool {
     let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
     let near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_TOGETHER_MS;
 
-    // A node reports a presumed crash at its next start. If it has also started in between, the known entry describes
-    // an earlier crash.
+    // A node reports a presumed crash at its next start. If it has also started in between, the
+    // known entry describes an earlier crash.
     let is_restart = |link: &Linked| {
         let is_restart = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
         is_restart && link.entry.node == entry.node && apart_ms(link) > TIMELINE_OVER_MS
@@ -284,7 +288,8 @@ struct Rule {
     same_node: bool,
     /// The cause may be reported after its effect, until the node is up again.
     may_follow_until_up: bool,
-    /// The cause may be reported shortly after its effect. It may not precede the node's last suspicion or failure.
+    /// The cause may be reported shortly after its effect. It may not precede the node's last
+    /// suspicion or failure.
     may_follow_shortly: bool,
     /// If set, only the entries within this time after the effect are searched.
     lag_ms: Option<u64>,
@@ -360,8 +365,8 @@ impl Rule {
     }
 }
 
-/// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared, or the machine that
-/// raised it had restarted.
+/// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared,
+/// or the machine that raised it had restarted.
 fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
     let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else {
         return true;
@@ -395,7 +400,8 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
     }
 }
 
-/// Whether an alarm explains a crash. A slow disk explains only a hang, and a full disk only a disk error.
+/// Whether an alarm explains a crash. A slow disk explains only a hang, and a full disk only a disk
+/// error.
 fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
     match alarm.code() {
         Some(Code::SlowDisk) => crash.facts.crash == Some(CrashCause::Hang),
@@ -404,14 +410,16 @@ fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
     }
 }
 
-/// Finds the cause of `linked[at]`: tries the rules in order, and returns the nearest entry that matches.
+/// Finds the cause of `linked[at]`: tries the rules in order, and returns the nearest entry that
+/// matches.
 fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     let effect = &linked.get(at)?.entry;
     let mut found = rules(effect)
         .into_iter()
         .filter_map(|rule| rule.find(linked, at, effect));
 
-    // A layout follows its cause at once, so a bucket that was defined before a join has not caused it.
+    // A layout follows its cause at once, so a bucket that was defined before a join has not caused
+    // it.
     let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
     let cause = if is_layout {
         found.rev().max_by_key(|link| link.entry.at_ms())

@@ -1,5 +1,5 @@
-//! Finds the clients with the most requests lately, such as a runaway device. Memory is bounded for any number of clients.
-//! The count of a heavy client misses at most one in `ASKERS_KEPT` requests.
+//! Finds the clients with the most requests lately, such as a runaway device. Memory is bounded for
+//! any number of clients. The count of a heavy client misses at most one in `ASKERS_KEPT` requests.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +11,8 @@ use ringfort_base::sort;
 use ringfort_base::time::millis;
 
 const ASKERS_STEP: Duration = Duration::from_secs(10);
-/// Clients that are counted separately in each step. Any client with a fiftieth of the requests is among them.
+/// Clients that are counted separately in each step. Any client with a fiftieth of the requests is
+/// among them.
 const ASKERS_KEPT: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,7 +113,8 @@ mod tests {
     #[test]
     fn whoever_asks_much_is_found_among_very_many_and_in_bounded_room() {
         let mut askers = ClientCounts::default();
-        // One request in ten comes from the runaway device. Each of the others comes from a different one.
+        // One request in ten comes from the runaway device. Each of the others comes from a
+        // different one.
         for at in 0..50_000_u32 {
             let from = if at % 10 == 0 { 7 } else { 1_000 + at };
             askers.note(asker(from), u64::from(at));

@@ -1,5 +1,6 @@
-//! The watchdog detects a hung process: its heartbeat continues while its runtime makes no progress. A process without
-//! a heartbeat is stopped or starved. The watchdog leaves it alone, because killing it would turn slow into dead.
+//! The watchdog detects a hung process: its heartbeat continues while its runtime makes no
+//! progress. A process without a heartbeat is stopped or starved. The watchdog leaves it alone,
+//! because killing it would turn slow into dead.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use ringfort_base::flight::Beats;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::time::millis;
 
-/// After a longer gap between checks, the supervisor itself was paused and knows nothing of that time.
+/// After a longer gap between checks, the supervisor itself was paused and knows nothing of that
+/// time.
 const WATCH_GAP: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]

@@ -1,5 +1,6 @@
-//! The control state of the cluster's single app: the active package and its predecessors. The manifest is not stored
-//! here, because each node takes the app's permissions from a package whose signature it has verified itself.
+//! The control state of the cluster's single app: the active package and its predecessors. The
+//! manifest is not stored here, because each node takes the app's permissions from a package whose
+//! signature it has verified itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +42,8 @@ pub type FleetKeys = BTreeMap<String, BTreeSet<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
-    /// Increases whenever the active version changes. Commands carry the revision that their sender saw, so that
-    /// concurrent changes are detected.
+    /// Increases whenever the active version changes. Commands carry the revision that their sender
+    /// saw, so that concurrent changes are detected.
     pub revision: u64,
     /// The kept versions, oldest first. The last one is active.
     pub versions: Vec<DeployedVersion>,
@@ -50,27 +51,29 @@ pub struct App {
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<Rollback>,
-    /// The tasks, sources and sink consumers that are paused because the active version does not declare them.
+    /// The tasks, sources and sink consumers that are paused because the active version does not
+    /// declare them.
     pub paused: BTreeSet<String>,
     pub alarms: BTreeMap<String, AppAlarmState>,
-    /// The fleet keys that an app manifest has installed, as opposed to those that an admin has added. A rollback
-    /// changes neither the fleets' keys nor this record.
+    /// The fleet keys that an app manifest has installed, as opposed to those that an admin has
+    /// added. A rollback changes neither the fleets' keys nor this record.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
 
-/// The site's own part of the app state. It is separate because the stored encoding of [`App`] cannot be extended.
+/// The site's own part of the app state. It is separate because the stored encoding of [`App`]
+/// cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppStateV3 {
     /// Whether a restore has put the app on hold. None of its code runs until an admin starts it.
     pub is_held: bool,
-    /// Buckets that some version could write through `me.put` or `me.enqueue`. Stored objects may still hold
-    /// undelivered puts for them.
+    /// Buckets that some version could write through `me.put` or `me.enqueue`. Stored objects may
+    /// still hold undelivered puts for them.
     pub outputs: BTreeSet<String>,
 }
 
-/// The buckets that a package's manifest declares. The control state has them only to refuse their removal, and grants
-/// no permission by them.
+/// The buckets that a package's manifest declares. The control state has them only to refuse their
+/// removal, and grants no permission by them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredBuckets {
     pub all: BTreeSet<String>,
@@ -94,8 +97,8 @@ impl Server {
     }
 }
 
-/// The name of the app's exported function, if a task's `call` or a sink's `to` has the form `app:EXPORT`. `None` for
-/// other targets, such as URLs.
+/// The name of the app's exported function, if a task's `call` or a sink's `to` has the form
+/// `app:EXPORT`. `None` for other targets, such as URLs.
 pub fn export_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")
@@ -128,7 +131,8 @@ pub struct DeployedVersion {
     pub alarms: BTreeSet<String>,
 }
 
-/// The state to which the app last set one of its alarms. The latest update wins, whichever node it came from.
+/// The state to which the app last set one of its alarms. The latest update wins, whichever node it
+/// came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarmState {
     pub is_on: bool,
@@ -157,8 +161,8 @@ pub enum AppCommand {
         revision: u64,
     },
     SetAlarms(BTreeMap<String, AppAlarmState>),
-    /// Sets or removes a server's address. If no secret is given and the URL is unchanged, the stored secret is kept.
-    /// An empty secret removes it.
+    /// Sets or removes a server's address. If no secret is given and the URL is unchanged, the
+    /// stored secret is kept. An empty secret removes it.
     SetServer {
         name: String,
         server: Option<Server>,
@@ -212,7 +216,8 @@ impl App {
                 .is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
-    /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so must replace it.
+    /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so
+    /// must replace it.
     pub fn should_publish_alarm(&self, alarm: &str, own: AppAlarmState, now_ms: u64) -> bool {
         let known = self.alarms.get(alarm).copied().unwrap_or_default();
         let time = |switch: AppAlarmState| {

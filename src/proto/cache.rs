@@ -1,5 +1,6 @@
-//! The cache keeps a result together with the [`State`] of its sources. A result is a hit only while quorum reads give the
-//! same state, so there is no invalidation that could be lost. [`Leases`] let one caller compute while the others wait.
+//! The cache keeps a result together with the [`State`] of its sources. A result is a hit only
+//! while quorum reads give the same state, so there is no invalidation that could be lost.
+//! [`Leases`] let one caller compute while the others wait.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +16,8 @@ pub const SOURCES_MAX: usize = 8;
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
 /// After this time the next caller gets a ticket.
 pub const LEASE_MS: u64 = 30_000;
-/// Leases that one node remembers. Beyond it the oldest ends early, and its result may be computed twice.
+/// Leases that one node remembers. Beyond it the oldest ends early, and its result may be computed
+/// twice.
 const LEASES_MAX: usize = 100_000;
 /// The internal bucket that has a key for each dropped result.
 pub const DROPS_BUCKET: &str = "~cache-drops";
@@ -31,8 +33,8 @@ pub struct State([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Job(pub u64);
 
-/// Names the latest drop of a result. The result's own tombstone would not do: a later result replaces it, and a purge
-/// removes it within seconds.
+/// Names the latest drop of a result. The result's own tombstone would not do: a later result
+/// replaces it, and a purge removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastDrop(u64);
 
@@ -47,7 +49,8 @@ impl LastDrop {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was dropped since `earlier` was read. A missing marker belonged to an old drop.
+    /// Whether the result was dropped since `earlier` was read. A missing marker belonged to an old
+    /// drop.
     pub fn is_after(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
@@ -75,7 +78,8 @@ impl State {
         Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
     }
 
-    /// The content type under which a result is stored. So a result stays an ordinary value, also in exports and backups.
+    /// The content type under which a result is stored. So a result stays an ordinary value, also
+    /// in exports and backups.
     pub fn mark(self, content_type: &str) -> String {
         let content_type = if content_type.is_empty() {
             "application/octet-stream"
@@ -93,7 +97,8 @@ impl State {
     }
 }
 
-/// The right to store one result. Any node takes it, because it is signed with the cluster's secret.
+/// The right to store one result. Any node takes it, because it is signed with the cluster's
+/// secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
     /// Buckets and keys.
@@ -151,12 +156,14 @@ impl Ticket {
     }
 }
 
-/// What a node asks the owner of a lease. The answer says whether the lease was free. Variants are appended, never reordered.
+/// What a node asks the owner of a lease. The answer says whether the lease was free. Variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
     Take,
     Look,
-    /// Answered when the lease is released, or after a moment. It takes nothing, so the caller may give up meanwhile.
+    /// Answered when the lease is released, or after a moment. It takes nothing, so the caller may
+    /// give up meanwhile.
     Await,
     Release,
 }

@@ -1,5 +1,5 @@
-//! The cluster cores decide on membership, ring transitions, handoff, anti-entropy and the purge of tombstones.
-//! The crate `cluster` drives them.
+//! The cluster cores decide on membership, ring transitions, handoff, anti-entropy and the purge of
+//! tombstones. The crate `cluster` drives them.
 
 pub mod clock;
 pub mod durability;

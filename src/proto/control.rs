@@ -1,6 +1,6 @@
-//! The control state is the replicated state machine of the cluster. It holds everything that must be equal on all
-//! nodes: the cluster's identity, members, layout, buckets, tokens, users, sessions, tasks and the audit log. The layer
-//! `control` orders its commands.
+//! The control state is the replicated state machine of the cluster. It holds everything that must
+//! be equal on all nodes: the cluster's identity, members, layout, buckets, tokens, users,
+//! sessions, tasks and the audit log. The layer `control` orders its commands.
 //!
 //! The state validates a command when applying it, so every node reaches the same result.
 
@@ -81,7 +81,8 @@ mod tests;
 pub struct Bucket {
     pub id: BucketId,
     pub definition: Definition,
-    /// The bucket's `n`, `r` and `w` as the ring uses them. During a change the previous values apply too.
+    /// The bucket's `n`, `r` and `w` as the ring uses them. During a change the previous values
+    /// apply too.
     pub numbers: BucketNumbers,
     /// The header of the last CSV import, which orders the columns of a CSV export.
     pub columns: Vec<String>,
@@ -126,7 +127,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that was made under a clock far ahead is refused too, or it would last as much longer.
+    /// A session that was made under a clock far ahead is refused too, or it would last as much
+    /// longer.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let left = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
         !left.is_zero() && left <= 2 * ringfort_base::limits::SESSION_TTL
@@ -136,8 +138,8 @@ impl Session {
 /// SHA-256 of a session's secret.
 pub type SessionKey = [u8; 32];
 
-/// The whole control state. Every node holds a copy and reads it locally. A clone is cheap, because it shares the parts
-/// that a command leaves unchanged.
+/// The whole control state. Every node holds a copy and reads it locally. A clone is cheap, because
+/// it shares the parts that a command leaves unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct State {
@@ -153,14 +155,15 @@ pub struct State {
     pub users: Shared<BTreeMap<String, User>>,
     pub sessions: Shared<BTreeMap<SessionKey, Session>>,
     pub audit: Log,
-    /// A second copy of the entries about access. It has its own chain and size limit, so only those who grant access
-    /// can push entries out.
+    /// A second copy of the entries about access. It has its own chain and size limit, so only
+    /// those who grant access can push entries out.
     pub access_audit: Log,
     /// Every node that was ever admitted and is not forgotten, including removed ones.
     pub members: Shared<BTreeMap<NodeId, Member>>,
     /// The next node id. Ids are never reused.
     pub next_node: u64,
-    /// Rises when the control group is rebuilt from a survivor. Nodes of an older generation are refused.
+    /// Rises when the control group is rebuilt from a survivor. Nodes of an older generation are
+    /// refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A layout plan that waits for an operator to commit it.
@@ -171,11 +174,13 @@ pub struct State {
     pub gone: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
     pub next_invite: u64,
-    /// Counts the commands to leave, remove or replace a node, so that two concurrent ones can be detected.
+    /// Counts the commands to leave, remove or replace a node, so that two concurrent ones can be
+    /// detected.
     pub partings: u64,
     /// Pauses handoff on every node.
     pub pause: Option<Pause>,
-    /// This field and those below it are serialized by [`stored`]. A new part of the state goes into `sections`.
+    /// This field and those below it are serialized by [`stored`]. A new part of the state goes
+    /// into `sections`.
     #[serde(skip)]
     pub update: Update,
     #[serde(skip)]
@@ -213,8 +218,8 @@ impl ClusterIdentity {
     }
 }
 
-/// A change of the control state. Commands are stored in the control journal, so variants are appended, never
-/// reordered.
+/// A change of the control state. Commands are stored in the control journal, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Begin(ClusterIdentity),
@@ -245,7 +250,8 @@ pub enum Command {
     RemoveUser {
         name: String,
     },
-    /// Adds the first user. It is refused if any user exists, so only one of two racing attempts succeeds.
+    /// Adds the first user. It is refused if any user exists, so only one of two racing attempts
+    /// succeeds.
     AddFirstUser {
         name: String,
         user: User,
@@ -265,11 +271,12 @@ pub enum Command {
     },
     /// Changes nothing, but leaves an audit entry.
     Note,
-    /// A command with its author. A change leaves an audit entry. Unless it comes through the control socket, it may
-    /// not remove the last admin.
+    /// A command with its author. A change leaves an audit entry. Unless it comes through the
+    /// control socket, it may not remove the last admin.
     Ordered {
         by: Attribution,
-        /// The audit text. It is part of the command, so that every release computes the same hash chain.
+        /// The audit text. It is part of the command, so that every release computes the same hash
+        /// chain.
         what: String,
         command: Box<Self>,
     },
@@ -279,15 +286,16 @@ pub enum Command {
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// [`Command::AddSession`] after a password check. It is refused if the password has changed since.
+    /// [`Command::AddSession`] after a password check. It is refused if the password has changed
+    /// since.
     SignIn {
         key: SessionKey,
         session: Session,
         /// The hash that the password was checked against.
         password_hash: String,
     },
-    /// Replaces the password of a user who gave the old one, ends all its sessions and starts this one. It is refused
-    /// if the password has changed since.
+    /// Replaces the password of a user who gave the old one, ends all its sessions and starts this
+    /// one. It is refused if the password has changed since.
     ChangePassword {
         /// Hash of the new session's secret.
         key: SessionKey,
@@ -308,7 +316,8 @@ pub enum Command {
     /// Controls the rolling update to another release.
     Update(UpdateCommand),
     Task(TaskCommand),
-    /// Lets the cluster use newer formats. Every variant below this one needs a level: see [`Command::level`].
+    /// Lets the cluster use newer formats. Every variant below this one needs a level: see
+    /// [`Command::level`].
     RaiseLevel(Format),
     Document(DocumentCommand),
     Source(SourceCommand),
@@ -318,8 +327,8 @@ pub enum Command {
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// Invalidates all fencing tokens and program sessions of a register that was restored or has lost rows. New
-    /// fencing tokens start far above `floor`.
+    /// Invalidates all fencing tokens and program sessions of a register that was restored or has
+    /// lost rows. New fencing tokens start far above `floor`.
     RaiseFences {
         register: String,
         floor: u64,
@@ -327,8 +336,8 @@ pub enum Command {
     Schema(schemas::SchemaCommand),
     Set(settings::Changes),
     Fleet(fleets::FleetCommand),
-    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version numbers exceed those
-    /// of the lost cluster. See `floors`.
+    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version
+    /// numbers exceed those of the lost cluster. See `floors`.
     RaiseFloors {
         at_ms: u64,
     },
@@ -350,7 +359,8 @@ pub enum Command {
         old: Box<restore::Unfinished>,
         new: Box<restore::Unfinished>,
     },
-    /// A command with its audit entry. It has replaced [`Command::Ordered`], which only old logs have.
+    /// A command with its audit entry. It has replaced [`Command::Ordered`], which only old logs
+    /// have.
     Audited {
         by: Attribution,
         what: String,
@@ -369,13 +379,15 @@ pub enum Command {
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first entry of a leader's run, with a random id. Only [`State::apply_entry`] gives it an effect.
+    /// The first entry of a leader's run, with a random id. Only [`State::apply_entry`] gives it an
+    /// effect.
     BeginBranch {
         id: u64,
     },
 }
 
-/// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
+/// The result of a successful command. It is sent between nodes, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     Made,
@@ -410,7 +422,8 @@ impl Applied {
     }
 }
 
-/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never reordered.
+/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
     #[error("there is no {what} `{name}`")]
@@ -452,7 +465,8 @@ pub enum Refused {
     LastAdmin(String),
     #[error("this cluster has not begun; nothing was changed; start its first node")]
     NotBegun,
-    /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot distinguish them.
+    /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot
+    /// distinguish them.
     #[error(
         "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
          another with `ringfort invite`"
@@ -668,7 +682,8 @@ impl State {
         }
 
         self.birth = Some(birth);
-        // Keep higher counters: after a loss of the control state they already exceed every id that it may have issued.
+        // Keep higher counters: after a loss of the control state they already exceed every id that
+        // it may have issued.
         self.next_bucket = self.next_bucket.max(1);
         self.next_token = self.next_token.max(1);
         self.settle_first();

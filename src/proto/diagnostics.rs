@@ -1,4 +1,5 @@
-//! The diagnostic types that peer messages carry. The logic that uses them is in the crate `observe`.
+//! The diagnostic types that peer messages carry. The logic that uses them is in the crate
+//! `observe`.
 
 pub mod alarm_code;
 pub mod dates;

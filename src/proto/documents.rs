@@ -1,9 +1,9 @@
 //! Documents are configuration whose versions each apply from a given time.
 //!
-//! The version *in force* at a moment has the latest `from` that is not after it; on a tie, the higher number. The past
-//! is *sealed* up to one moment for all documents. No command changes what was in force up to then, so a query about it
-//! has the same answer on every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong
-//! clocks.
+//! The version *in force* at a moment has the latest `from` that is not after it; on a tie, the
+//! higher number. The past is *sealed* up to one moment for all documents. No command changes what
+//! was in force up to then, so a query about it has the same answer on every node. Only
+//! [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong clocks.
 
 use std::collections::BTreeMap;
 
@@ -248,7 +248,8 @@ impl Document {
         .then_some(holds)
     }
 
-    /// A staged version will override a change made before its time, so the author must show that they know of it.
+    /// A staged version will override a change made before its time, so the author must show that
+    /// they know of it.
     fn check_basis(&self, name: &str, based_on: Option<u64>, now_ms: u64) -> Result<(), Refused> {
         let current = self
             .in_force(now_ms)
@@ -473,7 +474,8 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Versions that were meant for "now" under the wrong clock stay in force; staged ones wait for their time again.
+    /// Versions that were meant for "now" under the wrong clock stay in force; staged ones wait for
+    /// their time again.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.is_used() {
             return Applied::Unchanged;

@@ -1,6 +1,6 @@
-//! Decides which time range a node searches for due rows, and which of them it handles. A row of a strong bucket is due
-//! from the time in its field `due`. Each node searches its local index of that field, so a hit is only a hint that a
-//! quorum must confirm.
+//! Decides which time range a node searches for due rows, and which of them it handles. A row of a
+//! strong bucket is due from the time in its field `due`. Each node searches its local index of
+//! that field, so a hit is only a hint that a quorum must confirm.
 
 use std::ops::RangeInclusive;
 
@@ -8,12 +8,15 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field, and of its index.
 pub const FIELD: &str = "due";
-/// A row's owners are the nodes that replicate it, and the first live one normally handles it. The others take over
-/// once it is overdue by this long, because that first owner may be frozen or may have missed the write.
+/// A row's owners are the nodes that replicate it, and the first live one normally handles it. The
+/// others take over once it is overdue by this long, because that first owner may be frozen or may
+/// have missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
-/// Searches overlap by this much, because a row reaches the index some time after its `due` was chosen.
+/// Searches overlap by this much, because a row reaches the index some time after its `due` was
+/// chosen.
 const LOOK_BACK_MS: u64 = 5_000;
-/// How often a search starts from time zero, because repair, handoff and imports add rows that were due long ago.
+/// How often a search starts from time zero, because repair, handoff and imports add rows that were
+/// due long ago.
 const SWEEP_EVERY_MS: u64 = 60_000;
 
 pub fn index() -> Definition {
@@ -28,15 +31,16 @@ pub fn time_index(field: &str) -> Definition {
     }
 }
 
-/// Whether this node should handle a row now: the first owner does as soon as it is due, other owners after a delay.
+/// Whether this node should handle a row now: the first owner does as soon as it is due, other
+/// owners after a delay.
 pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
     now_ms
         .checked_sub(due_ms)
         .is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Where the next search starts. It lets most searches avoid the tombstones at the start of the index, which are slow
-/// to skip.
+/// Where the next search starts. It lets most searches avoid the tombstones at the start of the
+/// index, which are slow to skip.
 #[derive(Debug, Default)]
 pub struct Cursor {
     from_ms: u64,

@@ -1,15 +1,19 @@
-//! A file consists of a [`Row`] in a strongly consistent bucket, which refers to an upload, and that upload's chunks in
-//! an internal last-write-wins bucket.
+//! A file consists of a [`Row`] in a strongly consistent bucket, which refers to an upload, and
+//! that upload's chunks in an internal last-write-wins bucket.
 //!
-//! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a compare-and-set.
+//! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
+//!    compare-and-set.
 //! 2. It writes the chunks. They never change, so no replica of a chunk can be stale.
-//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version stays for its downloads.
-//! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its chunks.
-//! 5. A sweeper finds the chunks that a crash left: it lists chunks, **then** reads their row, and deletes those that
-//!    the row does not name.
+//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version stays
+//!    for its downloads.
+//! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its
+//!    chunks.
+//! 5. A sweeper finds the chunks that a crash left: it lists chunks, **then** reads their row, and
+//!    deletes those that the row does not name.
 //!
-//! An id enters its row before its first chunk exists, and never returns once it has left. So no chunk of a current
-//! file is deleted, whatever the clocks say. `features::files` drives this, and so does `tests/sim/world/files.rs`.
+//! An id enters its row before its first chunk exists, and never returns once it has left. So no
+//! chunk of a current file is deleted, whatever the clocks say. `features::files` drives this, and
+//! so does `tests/sim/world/files.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,14 +26,15 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The chunk size, which is part of the stored format. It is small because each slow download holds one chunk in
-/// memory, and a scan of a neighbouring bucket reads one chunk too.
+/// The chunk size, which is part of the stored format. It is small because each slow download holds
+/// one chunk in memory, and a scan of a neighbouring bucket reads one chunk too.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
 /// The most unfinished uploads of one key. The limit keeps the row small.
 pub const UPLOADS_MAX: usize = 32;
-/// The most replaced versions that one key retains. This bounds the space used by a client that uploads in a loop.
+/// The most replaced versions that one key retains. This bounds the space used by a client that
+/// uploads in a loop.
 pub const REPLACED_VERSIONS_MAX: usize = 4;
 /// How long a download or a backup can go on reading a replaced version.
 pub const VERSION_RETENTION_MS: u64 = 60 * 60_000;
@@ -170,8 +175,8 @@ impl Precondition {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Registers an upload. It must not be retried after an unknown outcome, because a delayed first attempt could
-    /// bring a dropped id back.
+    /// Registers an upload. It must not be retried after an unknown outcome, because a delayed
+    /// first attempt could bring a dropped id back.
     Begin(Extent, Precondition),
     /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),
@@ -298,7 +303,8 @@ impl Row {
         Some(self.kept.remove(index).extent)
     }
 
-    /// Drops the oldest upload that is retained for `reason`, if there are more than [`REPLACED_VERSIONS_MAX`] of them.
+    /// Drops the oldest upload that is retained for `reason`, if there are more than
+    /// [`REPLACED_VERSIONS_MAX`] of them.
     fn drop_excess(&mut self, reason: RetentionReason) {
         if self.count(reason) > REPLACED_VERSIONS_MAX
             && let Some(oldest) = self.kept.iter().position(|kept| kept.reason == reason)
@@ -309,8 +315,8 @@ impl Row {
 }
 
 impl RetainedUpload {
-    /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong clock would hold its
-    /// space until that time.
+    /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong
+    /// clock would hold its space until that time.
     fn has_expired(&self, now_ms: u64) -> bool {
         let limit_ms = if self.reason == RetentionReason::Uploading {
             UPLOAD_STALL_TIMEOUT_MS

@@ -1,5 +1,5 @@
-//! What a site knows of its vendor: requests for bundles, offered versions, and the versions that it has rolled back
-//! (ADR 52). The crate `hub` drives these rules.
+//! What a site knows of its vendor: requests for bundles, offered versions, and the versions that
+//! it has rolled back (ADR 52). The crate `hub` drives these rules.
 //!
 //! The hub is not trusted. Its responses are bounded here, and none of them is a command.
 
@@ -18,7 +18,8 @@ pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The entries in each list of the state. It is also the most requests that a site accepts in a day.
+/// The entries in each list of the state. It is also the most requests that a site accepts in a
+/// day.
 pub const RECORDS_MAX: usize = 16;
 /// A request that nobody has decided expires after this time, even if the hub has gone.
 pub const REQUEST_LIFETIME_MS: u64 = 14 * DAY_MS;
@@ -105,7 +106,8 @@ pub struct HubState {
     /// Oldest first. At most one is open.
     pub requests: Vec<RequestRecord>,
     pub offers: Vec<Offer>,
-    /// When each of the latest versions was first offered, so that an offer that returns brings no second mail.
+    /// When each of the latest versions was first offered, so that an offer that returns brings no
+    /// second mail.
     pub seen: Vec<(VersionId, u64)>,
     /// Versions that have failed here or were rolled back, however they were installed.
     pub rolled_back: Vec<VersionId>,
@@ -251,7 +253,8 @@ impl HubState {
         request: Option<BundleRequest>,
         at_ms: u64,
     ) -> Option<BundleRequest> {
-        // A withdrawn request reopens, because an older response may have been stored late. It keeps its first reason.
+        // A withdrawn request reopens, because an older response may have been stored late. It
+        // keeps its first reason.
         let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in self
             .requests
@@ -351,7 +354,8 @@ impl State {
         }
     }
 
-    /// Whether this version would be an upgrade. Any version of an app is one for a site that has no app.
+    /// Whether this version would be an upgrade. Any version of an app is one for a site that has
+    /// no app.
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
         self.running_version(id.kind)
             .is_none_or(|running| version::is_higher(&id.version, running))
@@ -379,7 +383,8 @@ impl State {
             .collect()
     }
 
-    /// What in the control state keeps the update window from installing anything, as a phrase after "waits for".
+    /// What in the control state keeps the update window from installing anything, as a phrase
+    /// after "waits for".
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self
             .update

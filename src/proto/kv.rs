@@ -1,5 +1,5 @@
-//! The key-value cores define keys, buckets and objects. They merge concurrent writes, decide quorums and merge the
-//! rows of lists. The crate `kv` drives them.
+//! The key-value cores define keys, buckets and objects. They merge concurrent writes, decide
+//! quorums and merge the rows of lists. The crate `kv` drives them.
 
 pub mod backup;
 pub mod bucket;

@@ -1,9 +1,10 @@
-//! The peer protocol defines the requests, responses and notices about data. `net` carries them, and `node` acts on
-//! them.
+//! The peer protocol defines the requests, responses and notices about data. `net` carries them,
+//! and `node` acts on them.
 //!
-//! A request carries the partition's epoch, the control log index of the sender's view, the sender's steady clock and
-//! the time left. The receiver uses the clock to rebase remembered operations. A response carries the index and the
-//! clock of its own node. A version byte and a checksum wrap every message.
+//! A request carries the partition's epoch, the control log index of the sender's view, the
+//! sender's steady clock and the time left. The receiver uses the clock to rebase remembered
+//! operations. A response carries the index and the clock of its own node. A version byte and a
+//! checksum wrap every message.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -188,10 +189,11 @@ pub enum Request {
     Where {
         key: WireKey,
     },
-    /// Rows of many partitions, in key order. The request's epoch is the version of the sender's layout, so a partition
-    /// that changed since has a later one.
+    /// Rows of many partitions, in key order. The request's epoch is the version of the sender's
+    /// layout, so a partition that changed since has a later one.
     Rows(Box<rows::RowsRequest>),
-    /// The Merkle roots of these partitions, each with the sender's epoch, over the buckets that both nodes own.
+    /// The Merkle roots of these partitions, each with the sender's epoch, over the buckets that
+    /// both nodes own.
     Roots {
         partitions: Vec<(PartitionId, u64)>,
     },
@@ -202,16 +204,18 @@ pub enum Request {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Asks which journal positions the node remembers of the sender. A node answers this before it answers anything
-    /// else.
+    /// Asks which journal positions the node remembers of the sender. A node answers this before it
+    /// answers anything else.
     Remember,
-    /// Asks which of these tombstones may be purged. The node raises its floor, or refuses if it is already that high.
+    /// Asks which of these tombstones may be purged. The node raises its floor, or refuses if it is
+    /// already that high.
     Tombstones {
         partition: PartitionId,
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// All members have raised their floors, so the owner removes those of these tombstones that are unchanged.
+    /// All members have raised their floors, so the owner removes those of these tombstones that
+    /// are unchanged.
     Purge {
         partition: PartitionId,
         floor: u64,
@@ -223,7 +227,8 @@ pub enum Request {
     Task(Box<TaskRequest>),
     /// Several merges, of any partitions. The answer is always [`Response::Merged`].
     Merges(Vec<Merge>),
-    /// Asks which keys of this bucket became durable after this position, and waits briefly for one.
+    /// Asks which keys of this bucket became durable after this position, and waits briefly for
+    /// one.
     Changes {
         bucket: BucketId,
         after: Option<Cursor>,
@@ -248,7 +253,8 @@ pub enum Request {
     },
     /// Its epoch is that of [`Request::Rows`].
     Index(Box<IndexRequest>),
-    /// Asks for the contexts of the owner's copies, for keys of any partitions, each with the sender's epoch.
+    /// Asks for the contexts of the owner's copies, for keys of any partitions, each with the
+    /// sender's epoch.
     Contexts(Vec<(WireKey, u64)>),
     /// With the app's revision at the sender.
     Call(u64, Box<ObjectCall>),
@@ -259,17 +265,20 @@ pub enum Request {
     Trees {
         partition: PartitionId,
     },
-    /// The response is [`Response::Received`] if the receiver has the same sum, and else a page of [`Response::Digests`].
-    /// If more follow, its last key is the cursor, and may lie in another leaf.
+    /// The response is [`Response::Received`] if the receiver has the same sum, and else a page of
+    /// [`Response::Digests`]. If more follow, its last key is the cursor, and may lie in another
+    /// leaf.
     Range {
         partition: PartitionId,
         range: Box<RangeSum>,
     },
-    /// [`Self::Call`] with the scope of its `once` key. Only for a node that understands format level 4.
+    /// [`Self::Call`] with the scope of its `once` key. Only for a node that understands format
+    /// level 4.
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// Fills a variant that is no longer sent, because variants are numbered by position. It never decodes.
+/// Fills a variant that is no longer sent, because variants are numbered by position. It never
+/// decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retired {}
 
@@ -305,8 +314,8 @@ pub struct RequestFrame {
     pub steady_ms: u64,
     /// How long the sender waits for the response.
     pub left_ms: u64,
-    /// The sender's floor for the partition when it read the enclosed object, or its current floor if it asks for
-    /// objects. See [`purge`](crate::cluster::purge).
+    /// The sender's floor for the partition when it read the enclosed object, or its current floor
+    /// if it asks for objects. See [`purge`](crate::cluster::purge).
     pub floor: u64,
     /// The hybrid stamp of the request. Whatever the receiver logs afterwards has a later one.
     pub stamp: u64,
@@ -469,8 +478,8 @@ pub enum Notice {
         /// The sender's addresses.
         addresses: Vec<String>,
     },
-    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node found at one must still
-    /// authenticate.
+    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node found at one
+    /// must still authenticate.
     TheyAreHere {
         nodes: Vec<(NodeId, Vec<String>)>,
     },
@@ -481,8 +490,8 @@ pub enum Notice {
     },
     /// About the link to a second site.
     Site(Box<News>),
-    /// An earlier run of the receiver had this start number, which is higher than that of its current run. Releases
-    /// before 0.6.0 do not know this variant.
+    /// An earlier run of the receiver had this start number, which is higher than that of its
+    /// current run. Releases before 0.6.0 do not know this variant.
     EarlierStart(u64),
 }
 
@@ -529,7 +538,8 @@ travels!(
 );
 travels!(Notice, WORD, |_| 0);
 
-/// A response on the control lane with the node's journal positions, which the control layer itself does not know.
+/// A response on the control lane with the node's journal positions, which the control layer itself
+/// does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vouched {
     /// See [`ResponseFrame::durable_positions`].

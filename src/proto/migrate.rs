@@ -1,9 +1,10 @@
-//! All that is left of releases 0.1.0 to 0.4.0 and their format levels 0 to 2. A node serves only at [`Level::OLDEST`] or
-//! above, so no other module has a second path for them.
+//! All that is left of releases 0.1.0 to 0.4.0 and their format levels 0 to 2. A node serves only
+//! at [`Level::OLDEST`] or above, so no other module has a second path for them.
 //!
 //! - [`raise`] decides how a cluster that was stopped on such a release reaches that level.
 //! - [`Rule`] lets an old control log replay as its release has applied it.
-//! - [`audit`], [`texts`] and [`quotes`] convert records that were stored as sentences, when they are read.
+//! - [`audit`], [`texts`] and [`quotes`] convert records that were stored as sentences, when they
+//!   are read.
 
 pub mod audit;
 pub mod quotes;

@@ -1,5 +1,5 @@
-//! Each mutant breaks one rule, to prove that the simulator notices. Only the simulator's crate has the feature
-//! `mutants`. In the product the switches are constants and compile away.
+//! Each mutant breaks one rule, to prove that the simulator notices. Only the simulator's crate has
+//! the feature `mutants`. In the product the switches are constants and compile away.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
@@ -75,7 +75,8 @@ pub enum Mutant {
     UnsyncedPromise,
     /// A request is applied again although an earlier proposal of it may have taken effect.
     RetryBlindly,
-    /// An accept stores the promise for the next ballot, which a read takes for a proposal in progress.
+    /// An accept stores the promise for the next ballot, which a read takes for a proposal in
+    /// progress.
     StoreTheNextPromise,
     /// A proposal that changes nothing is answered from the cached state alone.
     AnswerFromTheCache,
@@ -139,7 +140,8 @@ pub enum Mutant {
     TrimWhatIsNotLogged,
     /// A deleted strong key is purged with its outbox.
     PurgeWithAnOutbox,
-    /// A new sink's copy reads a strong key in one round, which leaves an earlier proposal undecided.
+    /// A new sink's copy reads a strong key in one round, which leaves an earlier proposal
+    /// undecided.
     CopyWithoutSettling,
 }
 

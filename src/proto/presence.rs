@@ -1,9 +1,11 @@
 //! Presence says which ids of a bucket are online.
 //!
 //! 1. The node that gets a renewal notes it in its [`table`], in memory.
-//! 2. An id is a key in an internal `siblings` bucket, with one [`Row`] for each node that holds it. [`plan`] decides each
-//!    write. One read gives all rows of an id, so a move between nodes is never seen as a departure.
-//! 3. Every node watches that bucket and keeps a [`roster`]. It gives counts and events, and finds the rows of lost nodes.
+//! 2. An id is a key in an internal `siblings` bucket, with one [`Row`] for each node that holds
+//!    it. [`plan`] decides each write. One read gives all rows of an id, so a move between nodes is
+//!    never seen as a departure.
+//! 3. Every node watches that bucket and keeps a [`roster`]. It gives counts and events, and finds
+//!    the rows of lost nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +26,8 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// Ids of one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
-/// Ids of one bucket that one device renews at one node. A token that devices share may go on up to [`IDS_OF_TOKENS_MAX`].
+/// Ids of one bucket that one device renews at one node. A token that devices share may go on up to
+/// [`IDS_OF_TOKENS_MAX`].
 pub const IDS_OF_A_DEVICE_MAX: u32 = 1000;
 pub const IDS_OF_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
 /// Buckets with presence. Each takes one of every node's watches.
@@ -32,7 +35,8 @@ pub const BUCKETS_MAX: usize = 16;
 /// A device token that reaches every bucket starts presence only while fewer than these have it.
 pub const BUCKETS_OF_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// A node answers a watch once a second, so it may have taken renewals that long after it was last heard.
+/// A node answers a watch once a second, so it may have taken renewals that long after it was last
+/// heard.
 const UNHEARD_MS: u64 = 1000;
 const ROWS_BUCKET: &str = "~presence-";
 const VERSION: u8 = 1;
@@ -90,7 +94,8 @@ pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
     ))
 }
 
-/// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is up.
+/// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is
+/// up.
 pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
     away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + UNHEARD_MS)
 }
@@ -115,8 +120,8 @@ pub struct Write {
     pub row: Option<Row>,
 }
 
-/// The write that makes this change; `None` if `stored` needs none. It names the siblings that it replaces, so a row
-/// that another node writes meanwhile stays.
+/// The write that makes this change; `None` if `stored` needs none. It names the siblings that it
+/// replaces, so a row that another node writes meanwhile stays.
 pub fn plan(
     stored: &Object,
     wish: &Intent,

@@ -1,11 +1,12 @@
-//! A job queue is a strong bucket (ADR 40). These modules hold its pure logic, which both `features::queues` and
-//! `tests/sim/world/queues.rs` drive.
+//! A job queue is a strong bucket (ADR 40). These modules hold its pure logic, which both
+//! `features::queues` and `tests/sim/world/queues.rs` drive.
 //!
-//! 1. A group is one key, and its [`row`] holds all its jobs. A job without a group has a key of its own.
-//! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs inside a Paxos
-//!    proposal, so steps never conflict.
-//! 3. Each replica keeps a [`window`] of the next ready rows, and offers them to workers. An offer is only a hint,
-//!    because the step checks the row again.
+//! 1. A group is one key, and its [`row`] holds all its jobs. A job without a group has a key of
+//!    its own.
+//! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs
+//!    inside a Paxos proposal, so steps never conflict.
+//! 3. Each replica keeps a [`window`] of the next ready rows, and offers them to workers. An offer
+//!    is only a hint, because the step checks the row again.
 //! 4. A row whose job must be declared dead is due, like the timer of an object ([`crate::due`]).
 //! 5. A row with too many dead jobs is also due, until the oldest have moved to the [`archive`].
 
@@ -28,8 +29,8 @@ pub const GROUP_NAME_BYTES_MAX: usize = 256;
 /// The most live jobs in one group. The limit is small because each step rewrites the whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
-/// The most dead jobs that stay in the row of their group, where they have a separate budget of [`GROUP_BYTES_MAX`].
-/// Older dead jobs move to the [`archive`].
+/// The most dead jobs that stay in the row of their group, where they have a separate budget of
+/// [`GROUP_BYTES_MAX`]. Older dead jobs move to the [`archive`].
 pub const GROUP_DEAD_JOBS_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// The first character of the key of a job that has no group.

@@ -1,9 +1,10 @@
-//! A register gives each id one holder. An id is a strong key whose value is a [`Row`], and every change is a compare-and-set
-//! on it. So only the holder of the latest fence can save, whatever the clocks and heartbeats say. Those only decide when a
-//! rival may take the id (`tasks::lives`).
+//! A register gives each id one holder. An id is a strong key whose value is a [`Row`], and every
+//! change is a compare-and-set on it. So only the holder of the latest fence can save, whatever the
+//! clocks and heartbeats say. Those only decide when a rival may take the id (`tasks::lives`).
 //!
-//! Rows are never removed, so their fences only rise. Where rows may have gone back, as after a restore, the register's *floor*
-//! jumps: a fence at or below it is void, and the next one is above it.
+//! Rows are never removed, so their fences only rise. Where rows may have gone back, as after a
+//! restore, the register's *floor* jumps: a fence at or below it is void, and the next one is above
+//! it.
 
 #[cfg(test)]
 mod tests;
@@ -30,9 +31,9 @@ pub fn refused_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
 
-/// The lowest floor of a restored register or task. The backup does not know which fences an earlier restore of it
-/// issued, but the clock advances faster than fences are taken. The fences stay below 2^53, so JavaScript represents
-/// them exactly.
+/// The lowest floor of a restored register or task. The backup does not know which fences an
+/// earlier restore of it issued, but the clock advances faster than fences are taken. The fences
+/// stay below 2^53, so JavaScript represents them exactly.
 pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
     saved.max(wall_ms.saturating_mul(1000))
 }
@@ -52,7 +53,8 @@ pub struct Stored {
     pub body: Blob,
 }
 
-/// What is stored for an id. It is JSON, so that lists, watches and exports show it as they show any value.
+/// What is stored for an id. It is JSON, so that lists, watches and exports show it as they show
+/// any value.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Row {
     pub fence: u64,
@@ -142,7 +144,8 @@ impl Row {
         let (content_type, coded) = coding::split(content_type);
         self.content_type = Some(content_type.to_owned());
         self.content_encoding = Some(coded.to_owned()).filter(|coded| !coded.is_empty());
-        // The state must come back byte for byte, also from a backup, which has one line for each row.
+        // The state must come back byte for byte, also from a backup, which has one line for each
+        // row.
         let is_exact = |json: &&RawValue| {
             json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
         };

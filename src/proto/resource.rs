@@ -1,4 +1,5 @@
-//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link two of them if they share a resource.
+//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link two of them if
+//! they share a resource.
 
 use std::fmt;
 
@@ -37,13 +38,15 @@ pub enum ResourceKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Resource {
     pub kind: ResourceKind,
-    /// The resource's name. Empty for the app and the second site, because a cluster has only one of each.
+    /// The resource's name. Empty for the app and the second site, because a cluster has only one
+    /// of each.
     #[serde(rename = "object")]
     pub name: String,
 }
 
 impl ResourceKind {
-    /// The resource of this kind with this name. The internal sink that feeds the second site stands for that site.
+    /// The resource of this kind with this name. The internal sink that feeds the second site
+    /// stands for that site.
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP
@@ -135,7 +138,8 @@ pub const USERS: &str = "web:users";
 /// Labels the calls of the app's public paths without a sign-in.
 pub const VISITORS: &str = "web:visitors";
 
-/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS`], [`VISITORS`], or the name of a token.
+/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS`], [`VISITORS`], or
+/// the name of a token.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerName<'n>(pub &'n str);
 

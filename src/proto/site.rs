@@ -1,6 +1,6 @@
-//! A second site is another cluster that shares chosen buckets with this one. This file has the link as the control
-//! state keeps it. [`invite`] is the command line that creates a link, and [`exchange`] has the messages between the
-//! sites.
+//! A second site is another cluster that shares chosen buckets with this one. This file has the
+//! link as the control state keeps it. [`invite`] is the command line that creates a link, and
+//! [`exchange`] has the messages between the sites.
 
 pub mod exchange;
 pub mod first_link;
@@ -112,7 +112,8 @@ pub struct Invite {
 pub struct Dial {
     /// URLs without a path.
     pub addresses: Vec<String>,
-    /// The other cluster's authority in DER. None: the authorities of the system check its certificate.
+    /// The other cluster's authority in DER. None: the authorities of the system check its
+    /// certificate.
     pub authority: Option<Blob>,
     pub secret: Secret,
 }
@@ -148,11 +149,12 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
-    /// The linked maps that take no TTL. A map that an earlier release has linked is not among them, and may keep one.
+    /// The linked maps that take no TTL. A map that an earlier release has linked is not among
+    /// them, and may keep one.
     #[serde(skip)]
     pub without_ttl: BTreeSet<String>,
-    /// How far the answering site's time is ahead of this one's. The calling site stamps the versions of linked buckets
-    /// by that time, so that the later write wins a conflict.
+    /// How far the answering site's time is ahead of this one's. The calling site stamps the
+    /// versions of linked buckets by that time, so that the later write wins a conflict.
     #[serde(skip)]
     pub clock_offset_ms: i64,
 }
@@ -168,7 +170,8 @@ pub enum SiteCommand {
         theirs: BTreeMap<String, Definition>,
         /// The hash of the invite that this uses up, on the site that made it.
         invite: Option<[u8; 32]>,
-        /// The other site has no link yet, so it needs a copy even if this one still has a link to it.
+        /// The other site has no link yet, so it needs a copy even if this one still has a link to
+        /// it.
         is_new_there: bool,
     },
     /// Removes the link and an open invite.

@@ -1,11 +1,11 @@
 //! Tasks: work that one machine does for the whole cluster.
 //!
-//! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick, and has one *try* or more.
-//! Each try has a *holder* ([`program`]) and a *fence*, a number that rises with every try. Each tick ends in exactly one row
-//! of the [`ledger`].
+//! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick,
+//! and has one *try* or more. Each try has a *holder* ([`program`]) and a *fence*, a number that
+//! rises with every try. Each tick ends in exactly one row of the [`ledger`].
 //!
-//! [`state`] is the replicated part, changed by commands of the control group. The [`scheduler`] runs on the group's leader:
-//! it gets the heartbeats and chooses the commands.
+//! [`state`] is the replicated part, changed by commands of the control group. The [`scheduler`]
+//! runs on the group's leader: it gets the heartbeats and chooses the commands.
 
 pub mod definition;
 pub mod health;
@@ -21,7 +21,8 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a request about a task is refused; nothing changed. Sent between nodes: variants are appended, never reordered.
+/// Why a request about a task is refused; nothing changed. Sent between nodes: variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TaskError {
     #[error("there is no task `{0}`")]

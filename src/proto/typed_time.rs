@@ -1,4 +1,5 @@
-//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a blank, and with or without an offset.
+//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a blank, and
+//! with or without an offset.
 
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
@@ -73,7 +74,8 @@ impl Period {
     }
 }
 
-/// Removes a blank before the offset, as `date` and `git` print it. In a URL's query the `+` itself arrives as a blank.
+/// Removes a blank before the offset, as `date` and `git` print it. In a URL's query the `+` itself
+/// arrives as a blank.
 fn with_plain_offset(text: &str) -> String {
     match text
         .rsplit_once(' ')

@@ -1,6 +1,6 @@
-//! Limits a node's concurrent work: running requests, memory for bodies, lists, streams and long jobs. A permit is
-//! released when dropped. The code that does the work holds it, so that a client that disconnects does not release it
-//! early.
+//! Limits a node's concurrent work: running requests, memory for bodies, lists, streams and long
+//! jobs. A permit is released when dropped. The code that does the work holds it, so that a client
+//! that disconnects does not release it early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,29 +19,30 @@ use ringfort_proto::access::audit::Via;
 
 pub mod share;
 
-/// Concurrent event streams: a few programs for each operator. The console has its own pool, so neither starves the
-/// other.
+/// Concurrent event streams: a few programs for each operator. The console has its own pool, so
+/// neither starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
 /// Concurrent log searches. Each reads the disk and briefly uses a core.
 const LOG_SEARCHES_MAX: usize = 4;
-/// Event and live-page streams on the control socket. A stream keeps its connection while someone watches, so half of
-/// the connections are left for the owner's other requests, including long jobs.
+/// Event and live-page streams on the control socket. A stream keeps its connection while someone
+/// watches, so half of the connections are left for the owner's other requests, including long
+/// jobs.
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
 /// Requests that run at once. Further ones are queued.
 pub const REQUESTS_MAX: usize = 1024;
 /// Queued requests. Further ones get 503 at once, because their turn would not come in time.
 const REQUESTS_WAITING_MAX: usize = 10_000;
-/// How long a request is queued before it gets 503. A refusal costs about as much as a write, and many clients retry at
-/// once, so without the wait a node would do little but refuse.
+/// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
+/// many clients retry at once, so without the wait a node would do little but refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a device's request waits for that device's earlier ones. A device may send its whole backlog after an
-/// outage.
+/// How long a device's request waits for that device's earlier ones. A device may send its whole
+/// backlog after an outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Concurrent lists. Each scans all partitions and occupies a thread. Further ones wait.
 const LISTS_MAX: usize = 32;
-/// Concurrent row requests from other nodes. If they shared a pool with this node's own lists, two nodes full of lists
-/// would wait for each other.
+/// Concurrent row requests from other nodes. If they shared a pool with this node's own lists, two
+/// nodes full of lists would wait for each other.
 const ROWS_ANSWERED_MAX: usize = 32;
 /// Concurrent exports, imports and examinations. Long jobs must leave threads for short work.
 const LONG_JOBS_MAX: usize = 16;
@@ -123,8 +124,8 @@ impl Permits {
         }
     }
 
-    /// `pauses` counts the pauses of the process. A request that waited through one is refused, because its client may
-    /// have written a newer value through another node.
+    /// `pauses` counts the pauses of the process. A request that waited through one is refused,
+    /// because its client may have written a newer value through another node.
     async fn wait_in_line(&self, pauses: impl Fn() -> u64) -> Result<Permit, NodeError> {
         let _in_line = take(&self.waiting, 1)?;
         let before = pauses();
@@ -200,7 +201,8 @@ impl Permits {
         take(self.streams_of(caller, &self.events), 1)
     }
 
-    /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the control socket.
+    /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the
+    /// control socket.
     fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local {
             &self.owner_streams
@@ -250,8 +252,8 @@ impl Permits {
         })
     }
 
-    /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`] on a timeout), then
-    /// in the common queue ([`NodeError::Busy`] if it is full or too slow).
+    /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`]
+    /// on a timeout), then in the common queue ([`NodeError::Busy`] if it is full or too slow).
     pub async fn wait_to_enter(
         self: Arc<Self>,
         share: Option<Arc<Share>>,

@@ -1,5 +1,5 @@
-//! One budget paces all background work that reads stored data. It charges the time that each step took, so the work slows
-//! down when requests keep the processor or the disk busy.
+//! One budget paces all background work that reads stored data. It charges the time that each step
+//! took, so the work slows down when requests keep the processor or the disk busy.
 
 use std::time::{Duration, Instant};
 

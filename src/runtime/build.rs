@@ -1,5 +1,5 @@
-//! Gives the program its commit and target, and whether it is linked statically. The flags in `.cargo/config.toml` do
-//! not apply to `cargo install`, or when `RUSTFLAGS` is set.
+//! Gives the program its commit and target, and whether it is linked statically. The flags in
+//! `.cargo/config.toml` do not apply to `cargo install`, or when `RUSTFLAGS` is set.
 
 use std::env;
 use std::process::Command;

@@ -36,11 +36,13 @@ pub struct Caller {
     pub session: Option<SessionKey>,
     /// The id of the token, if the caller sent one.
     pub token: Option<u64>,
-    /// Set for a fleet token. The device then decides what the caller may access, instead of `only`.
+    /// Set for a fleet token. The device then decides what the caller may access, instead of
+    /// `only`.
     pub device: Option<Arc<Device>>,
     /// The limits of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
-    /// In a nested request of the app, the [identity](Self::token_identity) of the token that has called its handler.
+    /// In a nested request of the app, the [identity](Self::token_identity) of the token that has
+    /// called its handler.
     pub outer_token: Option<u64>,
 }
 
@@ -82,7 +84,8 @@ impl Caller {
             .or_else(session)
     }
 
-    /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
+    /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in
+    /// `state`.
     pub fn as_maker(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
         let valid = self
@@ -132,13 +135,15 @@ impl Caller {
         self.name.starts_with(APP_PREFIX)
     }
 
-    /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens new ones.
+    /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens
+    /// new ones.
     pub fn token_identity(&self) -> Option<u64> {
         self.token
             .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
-    /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has called it.
+    /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has
+    /// called it.
     pub fn idempotency_scope(&self) -> Vec<u8> {
         let device = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
@@ -149,7 +154,8 @@ impl Caller {
             }
             (None, _) => String::new(),
         };
-        // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
+        // The discriminant of `via` is safe to store: the audit log's hash chain already requires
+        // it to be stable.
         let token = self
             .outer_token
             .map(|id| format!("#{id}"))
@@ -168,8 +174,8 @@ impl Caller {
         self.device.is_some() || !self.only.is_empty()
     }
 
-    /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas for reads and
-    /// writes.
+    /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas
+    /// for reads and writes.
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         match &self.device {
             Some(device) => device.reaches(need, bucket, target),

@@ -14,7 +14,8 @@ use sha2::{Digest, Sha256};
 use ringfort_base::{codec, schema, time};
 use ringfort_store::identity::{IdentityError, replacement, server};
 
-/// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be a manual process.
+/// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be
+/// a manual process.
 const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Issued by the cluster's authority.
@@ -47,7 +48,8 @@ impl CertificateView {
         self.origin == OWN
     }
 
-    /// A warning if a customer's certificate expires soon. The cluster renews its own certificates automatically.
+    /// A warning if a customer's certificate expires soon. The cluster renews its own certificates
+    /// automatically.
     pub fn warning(&self, now_ms: u64) -> Option<String> {
         self.expiry(now_ms)
             .map(|(cause, to_do)| format!("{cause}; {to_do}"))
@@ -89,7 +91,8 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
-    /// During a replacement, the certificate that is trusted besides: first the new one, and then the old one.
+    /// During a replacement, the certificate that is trusted besides: first the new one, and then
+    /// the old one.
     pub other: Option<String>,
 }
 

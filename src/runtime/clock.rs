@@ -20,8 +20,8 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_store as store;
 
 const CLOCK_TICK: Duration = Duration::from_secs(1);
-/// How often the clock state is saved. After a kill, the time since the last save counts as time that the machine was
-/// off.
+/// How often the clock state is saved. After a kill, the time since the last save counts as time
+/// that the machine was off.
 const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
 
 const ADOPT_RETRY: Duration = Duration::from_secs(5);
@@ -36,8 +36,8 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// Loads the saved state from `dir`. Without one, it judges the clock by the node's last start, which is `None` at
-    /// the first start.
+    /// Loads the saved state from `dir`. Without one, it judges the clock by the node's last start,
+    /// which is `None` at the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot_id();
         let boot = if name.is_empty() {
@@ -84,8 +84,8 @@ impl WallClock {
         self.look().trusted_ms()
     }
 
-    /// On a node that has joined, takes the earliest time that another member trusts. Until then the node agrees to no purge
-    /// of a value that is older than itself.
+    /// On a node that has joined, takes the earliest time that another member trusts. Until then
+    /// the node agrees to no purge of a value that is older than itself.
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
             tick::next(ADOPT_RETRY).await;

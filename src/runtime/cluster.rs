@@ -1,5 +1,5 @@
-//! The cluster as subsystems use it: this node's identity, whether it may serve, the status of its peers, requests to
-//! them, and the time that they agree on.
+//! The cluster as subsystems use it: this node's identity, whether it may serve, the status of its
+//! peers, requests to them, and the time that they agree on.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -38,7 +38,8 @@ pub mod questions;
 pub mod status;
 pub mod view;
 
-/// How long a node that did not answer is asked last. It is short, because the node may return at any moment.
+/// How long a node that did not answer is asked last. It is short, because the node may return at
+/// any moment.
 const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
 
 /// This node's identity.
@@ -49,7 +50,8 @@ pub struct Who {
     pub name: String,
 }
 
-/// The logical clock of the log. Messages carry its stamps, so that the logs of all nodes merge in causal order.
+/// The logical clock of the log. Messages carry its stamps, so that the logs of all nodes merge in
+/// causal order.
 pub trait LogClock: Send + Sync {
     fn stamp(&self) -> u64;
     /// Lines logged after this call sort after `stamp`.
@@ -140,8 +142,8 @@ impl Cluster {
         let _already_there = self.wire.set(wire);
     }
 
-    /// Whether this node may answer for the partitions that it owns. It must hold all that it has acknowledged, and its
-    /// view must have reached the layout that it last adopted.
+    /// Whether this node may answer for the partitions that it owns. It must hold all that it has
+    /// acknowledged, and its view must have reached the layout that it last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.departure_reason.get().is_some() || !self.is_whole() {
@@ -160,7 +162,8 @@ impl Cluster {
         serving
     }
 
-    /// Sorts owners into the order in which to ask them: this node first, recently silent ones last.
+    /// Sorts owners into the order in which to ask them: this node first, recently silent ones
+    /// last.
     pub fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
         let me = self.who.node;
         let now = time::mono();
@@ -193,7 +196,8 @@ impl Cluster {
             .insert(node, time::mono() + SILENCE_REMEMBERED);
     }
 
-    /// Encodes a request about a partition. `floor` is the purge floor from before its objects were read.
+    /// Encodes a request about a partition. `floor` is the purge floor from before its objects were
+    /// read.
     pub fn question_at(
         &self,
         view: &View,
@@ -320,8 +324,8 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Whether anything arrived from a node recently, on any connection. A node that receives nothing sends little
-    /// gossip, but its connections still ping.
+    /// Whether anything arrived from a node recently, on any connection. A node that receives
+    /// nothing sends little gossip, but its connections still ping.
     pub fn hears(&self, from: NodeId) -> bool {
         let ago = self.wire.get().and_then(|wire| wire.heard_ago(from));
         ago.is_some_and(|ago| ago < HEARD_LATELY)
@@ -356,7 +360,8 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// Whether a peer runs a release that cannot follow the control state, and so judges by old tokens and buckets.
+    /// Whether a peer runs a release that cannot follow the control state, and so judges by old
+    /// tokens and buckets.
     pub fn is_unsupported(&self, node: NodeId) -> bool {
         self.peer_status.borrow().get(&node).is_some_and(|peer| {
             peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported
@@ -369,7 +374,8 @@ impl Cluster {
         self.hints.miss(node, key);
     }
 
-    /// Records how far another node reports its journals to be durable, and notifies it if it reported more before.
+    /// Records how far another node reports its journals to be durable, and notifies it if it
+    /// reported more before.
     pub fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
         if let Some(refuted) = self.memory.hear(from, said) {
             tracing::warn!(%from, "this node speaks of less than it had before; it is told");

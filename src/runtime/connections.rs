@@ -21,7 +21,8 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Raises the limit of open files as far as the system allows. The rescue console has no `config`.
+    /// Raises the limit of open files as far as the system allows. The rescue console has no
+    /// `config`.
     pub fn of_machine(config: Option<&Config>) -> Self {
         let files = open_files::raise_limit().unwrap_or_else(|error| {
             tracing::warn!(%error, "the limit of open files cannot be raised");

@@ -1,5 +1,5 @@
-//! The control state as subsystems use it: they read this node's copy, and change it on behalf of a caller, which adds
-//! an entry to the audit log.
+//! The control state as subsystems use it: they read this node's copy, and change it on behalf of a
+//! caller, which adds an entry to the audit log.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -88,8 +88,9 @@ impl Control {
         next
     }
 
-    /// A view that contains this bucket. An unknown bucket may just have been created on another node, so this node
-    /// tries to catch up with the leader before it reports the bucket as missing.
+    /// A view that contains this bucket. An unknown bucket may just have been created on another
+    /// node, so this node tries to catch up with the leader before it reports the bucket as
+    /// missing.
     pub async fn view_with_bucket(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
         if view.of_any_kind(bucket).is_ok() {
@@ -113,7 +114,8 @@ impl Control {
         Box::pin(self.catch_ups.after_now(catch_up)).await;
     }
 
-    /// Builds the view after every change of the control state, which wakes the tasks that wait for it.
+    /// Builds the view after every change of the control state, which wakes the tasks that wait for
+    /// it.
     pub async fn follow_views(self: Arc<Self>) {
         let mut views = self.group.watch();
         while views.changed().await.is_ok() {
@@ -169,7 +171,8 @@ impl Control {
             .await
     }
 
-    /// [`Self::submit`] with a custom audit record and text, for a command that is only a step of what the caller does.
+    /// [`Self::submit`] with a custom audit record and text, for a command that is only a step of
+    /// what the caller does.
     pub async fn submit_with_record(
         &self,
         caller: &Caller,
@@ -194,9 +197,10 @@ impl Control {
             .map(drop)
     }
 
-    /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call it before a feature
-    /// stores or sends anything that the previous release cannot read. [`Self::submit`] does so for commands. Fails with
-    /// a 409 while a machine is down or runs an older release, or a rollback to one is still possible.
+    /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call
+    /// it before a feature stores or sends anything that the previous release cannot read.
+    /// [`Self::submit`] does so for commands. Fails with a 409 while a machine is down or runs an
+    /// older release, or a rollback to one is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
         let Some(format) = level.format() else {
             return Ok(());
@@ -223,8 +227,8 @@ impl Control {
         .map(drop)
     }
 
-    /// Fails if any member is not up. Such a node may not know that the last update was finished, and could still roll
-    /// back to a release that cannot read the new format.
+    /// Fails if any member is not up. Such a node may not know that the last update was finished,
+    /// and could still roll back to a release that cannot read the new format.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
@@ -270,8 +274,8 @@ impl Control {
         }
     }
 
-    /// Fails if this node is no longer a member. It would never learn that a token or user was removed, so it must
-    /// accept no credentials.
+    /// Fails if this node is no longer a member. It would never learn that a token or user was
+    /// removed, so it must accept no credentials.
     pub fn check_membership(&self) -> Result<(), NodeError> {
         if self.departure_reason.get().is_some() {
             Err(NodeError::NotAMember)
@@ -293,7 +297,8 @@ impl Control {
         }
     }
 
-    /// Finds a node by its id, or by its name. A current member comes before a removed one of the same name.
+    /// Finds a node by its id, or by its name. A current member comes before a removed one of the
+    /// same name.
     pub fn node_named(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         let by_number = id_or_name

@@ -1,4 +1,5 @@
-//! The disk of the data directory: whether it has room for new data, and temporary files for uploads.
+//! The disk of the data directory: whether it has room for new data, and temporary files for
+//! uploads.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -66,7 +67,8 @@ impl DataDisk {
         }
     }
 
-    /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are gone.
+    /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are
+    /// gone.
     pub fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.keeps_nothing() {

@@ -1,6 +1,6 @@
-//! A drill injects faults into a running node, for tests and for operators. It is active only if an environment
-//! variable names its file. Lanes stay cut and messages are lost while the file says so. Each appearance of a failure's
-//! keyword causes that failure once.
+//! A drill injects faults into a running node, for tests and for operators. It is active only if an
+//! environment variable names its file. Lanes stay cut and messages are lost while the file says
+//! so. Each appearance of a failure's keyword causes that failure once.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -26,11 +26,12 @@ const CUT_FILE_BYTES_MAX: u64 = 1024;
 /// The environment variable that names the file.
 pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// Lines of a log storm between two clock checks. That is 100 checks a second at the highest rate that tests use.
+/// Lines of a log storm between two clock checks. That is 100 checks a second at the highest rate
+/// that tests use.
 const STORM_AT_ONCE: u32 = 1000;
 
-/// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its words are separated
-/// by whitespace:
+/// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its
+/// words are separated by whitespace:
 ///
 /// - `control`, `gossip`, `requests` and `bulk` cut that lane to all other nodes.
 /// - `loss=50` drops half of the incoming messages.

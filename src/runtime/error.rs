@@ -1,5 +1,5 @@
-//! [`NodeError`] says why a node refuses a request. Errors get separate variants where the caller must react
-//! differently. Each message says whether anything changed.
+//! [`NodeError`] says why a node refuses a request. Errors get separate variants where the caller
+//! must react differently. Each message says whether anything changed.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ pub enum NodeError {
         "this node has as many requests as it takes; nothing was changed; try again in a moment"
     )]
     Busy,
-    /// A device or token has reached its share: the part of this node's capacity that one caller may use. `has`
-    /// describes what it is using.
+    /// A device or token has reached its share: the part of this node's capacity that one caller
+    /// may use. `has` describes what it is using.
     #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.label())]
     ShareUsedUp { owner: Owner, has: String },
     /// A device or token has used up its volume: its quota of bytes written per hour.
@@ -106,7 +106,8 @@ pub enum NodeError {
     TooLarge { len: usize },
     #[error("this node is stopping; nothing was changed; use another")]
     Stopping,
-    /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
+    /// This node left the cluster or was removed, so its copy of tokens and users is no longer
+    /// updated.
     #[error(
         "this machine is no longer in the cluster and accepts no token or sign-in; use another machine"
     )]
@@ -125,7 +126,8 @@ pub enum NodeError {
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
     )]
     TooFewOwners { answered: usize, need: usize },
-    /// A read could not write its result back to enough owners (the nodes that store the key) in time.
+    /// A read could not write its result back to enough owners (the nodes that store the key) in
+    /// time.
     #[error(
         "the value is on too few machines to be safe, and could not be copied to more in time; try again"
     )]
@@ -160,7 +162,8 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The node may return soon. A removed node can never rejoin, and a replaced one would return only to be emptied.
+    /// The node may return soon. A removed node can never rejoin, and a replaced one would return
+    /// only to be emptied.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
@@ -253,8 +256,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// The error text for support bundles, without anything that could quote a request. `None` if no part is known to
-    /// be safe.
+    /// The error text for support bundles, without anything that could quote a request. `None` if
+    /// no part is known to be safe.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "a new error must not reach bundles unnoticed"
@@ -385,7 +388,8 @@ impl From<StoreError> for NodeError {
             StoreError::Corrupt { detail } => Self::Corrupt { detail },
             StoreError::Busy => Self::Busy,
             StoreError::TooLarge { len } => Self::TooLarge { len },
-            // The data was read before this partition's last purge of tombstones. A retry reads it again.
+            // The data was read before this partition's last purge of tombstones. A retry reads it
+            // again.
             StoreError::BelowFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
             StoreError::Adrift => Self::FilesGone,

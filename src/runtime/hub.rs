@@ -1,5 +1,5 @@
-//! The client of the vendor's hub. It validates and bounds each response, reaches only paths below `hub_url`, and
-//! follows no redirect. All its requests block.
+//! The client of the vendor's hub. It validates and bounds each response, reaches only paths below
+//! `hub_url`, and follows no redirect. All its requests block.
 //!
 //! No error quotes a response, which would let an admin read from any server on the site's network.
 
@@ -205,7 +205,8 @@ impl HubClient {
     }
 }
 
-/// Whether something between the site and the hub has refused the request. A hub's own refusals are JSON.
+/// Whether something between the site and the hub has refused the request. A hub's own refusals are
+/// JSON.
 fn is_block_page(head: &Parts) -> bool {
     let media_type = head
         .headers

@@ -1,5 +1,5 @@
-//! The lease that lets this node run one attempt of a task, as seen by a thread that writes data. The store checks no
-//! fencing tokens, so the thread checks the lease before each write.
+//! The lease that lets this node run one attempt of a task, as seen by a thread that writes data.
+//! The store checks no fencing tokens, so the thread checks the lease before each write.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use ringfort_base::time::BootTime;
 /// The task runner's side of the lease. Dropping it ends the attempt.
 pub struct LeaseRenewer(watch::Sender<BootTime>);
 
-/// The writer's side of the lease. It holds the expiry time, by a clock that keeps running while the machine sleeps.
+/// The writer's side of the lease. It holds the expiry time, by a clock that keeps running while
+/// the machine sleeps.
 #[derive(Clone)]
 pub struct LeaseWatch(watch::Receiver<BootTime>);
 
@@ -35,8 +36,9 @@ impl LeaseRenewer {
 }
 
 impl LeaseWatch {
-    /// Returns once the lease is valid. If it has expired, waits for a renewal, which a new leader may still grant.
-    /// Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is dropped.
+    /// Returns once the lease is valid. If it has expired, waits for a renewal, which a new leader
+    /// may still grant. Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is
+    /// dropped.
     pub async fn wait_until_valid(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if BootTime::now() < *self.0.borrow_and_update() {

@@ -1,5 +1,5 @@
-//! What every subsystem of a node builds on: errors, background tasks, the control state, requests to other nodes, the
-//! data disk, admission and settings. [`Runtime`] holds one of each.
+//! What every subsystem of a node builds on: errors, background tasks, the control state, requests
+//! to other nodes, the data disk, admission and settings. [`Runtime`] holds one of each.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Counts the outcomes of client requests. The diagnostics collect and reset the counts every ten seconds. Counting
-//! takes one lock, and allocates only for the first outcome of a series in each interval.
+//! Counts the outcomes of client requests. The diagnostics collect and reset the counts every ten
+//! seconds. Counting takes one lock, and allocates only for the first outcome of a series in each
+//! interval.
 
 pub mod extremes;
 
@@ -79,8 +80,8 @@ impl<'t> Outcome<'t> {
         }
     }
 
-    /// Hashes the static labels by address, for speed. If equal strings have different addresses, their series gets two
-    /// rows, which the history adds up.
+    /// Hashes the static labels by address, for speed. If equal strings have different addresses,
+    /// their series gets two rows, which the history adds up.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed
             ^ self.activity.as_ptr().addr() as u64
@@ -108,7 +109,8 @@ impl Default for Outcomes {
 }
 
 impl Outcomes {
-    /// Counts an outcome. Its labels must be names that the cluster has defined, never unchecked text from a request.
+    /// Counts an outcome. Its labels must be names that the cluster has defined, never unchecked
+    /// text from a request.
     pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
         if count == 0 {
             return;
@@ -130,8 +132,8 @@ impl Outcomes {
             .add(count, outcome.took);
     }
 
-    /// Counts an outcome only if its series already exists, and returns whether it does. The caller then has to
-    /// validate names only for a new series.
+    /// Counts an outcome only if its series already exists, and returns whether it does. The caller
+    /// then has to validate names only for a new series.
     pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
         self.counts

@@ -1,4 +1,5 @@
-//! Why this node cannot serve a peer's request. The peer gets only the kind of refusal, so the cause is logged here.
+//! Why this node cannot serve a peer's request. The peer gets only the kind of refusal, so the
+//! cause is logged here.
 
 use crate::error::NodeError;
 use ringfort_proto::message::{Response, Why};

@@ -1,4 +1,5 @@
-//! Reads what the kernel reports about a process. All of it is optional: a report omits what cannot be read.
+//! Reads what the kernel reports about a process. All of it is optional: a report omits what cannot
+//! be read.
 
 use std::fs;
 use std::io::Read;
@@ -77,7 +78,8 @@ pub fn open_file_count(pid: u32) -> Option<u64> {
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
 pub fn prometheus_metrics(started_s: u64) -> String {
     let status = Process::myself().and_then(|it| it.status()).ok();
-    // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing a million sockets.
+    // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing
+    // a million sockets.
     let fd_count = fs::metadata("/proc/self/fd")
         .ok()
         .map(|it| it.len())

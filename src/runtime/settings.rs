@@ -1,5 +1,5 @@
-//! The configuration in force: this machine's own, which `app` reads from its file, over the settings of the cluster.
-//! Subsystems watch [`Settings`], so a change holds without a restart.
+//! The configuration in force: this machine's own, which `app` reads from its file, over the
+//! settings of the cluster. Subsystems watch [`Settings`], so a change holds without a restart.
 
 pub mod calls;
 pub mod hub;
@@ -109,13 +109,14 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The settings as configured, including the servers that a restored copy withholds. Use them only to display them,
-    /// or for what an admin needs on a copy: signing in, and reading backups.
+    /// The settings as configured, including the servers that a restored copy withholds. Use them
+    /// only to display them, or for what an admin needs on a copy: signing in, and reading backups.
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
 
-    /// These settings without any way to another server. Subsystems then wait as if none were set up.
+    /// These settings without any way to another server. Subsystems then wait as if none were set
+    /// up.
     fn isolated(self, data: &Path) -> Self {
         Self {
             // The site may share any other directory.
@@ -234,7 +235,8 @@ impl Configuration {
         self.in_force.subscribe()
     }
 
-    /// Changes the machine's configuration, combines it with the cluster's latest settings, and publishes the result.
+    /// Changes the machine's configuration, combines it with the cluster's latest settings, and
+    /// publishes the result.
     pub fn change_machine(&self, change: impl FnOnce(&mut Machine)) {
         // Held to the end, so that an older result never replaces a newer one.
         let mut machine = self.machine.lock();

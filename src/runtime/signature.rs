@@ -14,8 +14,8 @@ pub enum SignatureStatus {
     Missing,
 }
 
-/// Checks the archive's signature against `keys`. `context` is a text that the signature covers in addition to the
-/// archive.
+/// Checks the archive's signature against `keys`. `context` is a text that the signature covers in
+/// addition to the archive.
 pub fn verify(
     mut archive: impl Read + Seek,
     keys: &[[u8; 32]],
@@ -29,7 +29,8 @@ pub fn verify(
         return Ok(SignatureStatus::Trusted);
     };
 
-    // zipsign's error variants are private, so distinguish them by their source. Only "no matching key" has none.
+    // zipsign's error variants are private, so distinguish them by their source. Only "no matching
+    // key" has none.
     match error.source() {
         None => Ok(SignatureStatus::Untrusted),
         Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),

@@ -1,5 +1,5 @@
-//! The interface through which a subsystem reports to the diagnostics. `node/assemble.rs` lists the subsystems once,
-//! and metrics, alarms and bundles read that list.
+//! The interface through which a subsystem reports to the diagnostics. `node/assemble.rs` lists the
+//! subsystems once, and metrics, alarms and bundles read that list.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub trait Subsystem: Send + Sync {
         Vec::new()
     }
 
-    /// How many things it has now, such as present devices. The report tells of lasting changes in them.
+    /// How many things it has now, such as present devices. The report tells of lasting changes in
+    /// them.
     fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }
@@ -31,8 +32,8 @@ pub trait Subsystem: Send + Sync {
         Dependencies::default()
     }
 
-    /// Problems of this machine, which is `me`. The alarm puts the machine's name before each cause. It is called every
-    /// second, so it must not block.
+    /// Problems of this machine, which is `me`. The alarm puts the machine's name before each
+    /// cause. It is called every second, so it must not block.
     fn own_findings(&self, _me: Subject) -> Vec<Finding> {
         Vec::new()
     }

@@ -1,4 +1,5 @@
-//! A node's request counters, and their rendering for Prometheus. Labels are closed enums, never user input.
+//! A node's request counters, and their rendering for Prometheus. Labels are closed enums, never
+//! user input.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +32,8 @@ const STATUS_CLASS_COUNT: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
 const LATENCY_POWERS: usize = 23;
-/// The number of buckets per power of two. A quantile read from the histogram is off by an eighth at most.
+/// The number of buckets per power of two. A quantile read from the histogram is off by an eighth
+/// at most.
 const BUCKETS_PER_POWER: usize = 4;
 /// The number of buckets in a histogram. The last bucket counts all latencies beyond the range.
 pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * BUCKETS_PER_POWER + 1;
@@ -136,7 +138,8 @@ impl Telemetry {
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
-    /// The number of data requests served so far, which excludes the console and the management API.
+    /// The number of data requests served so far, which excludes the console and the management
+    /// API.
     pub fn data_requests_total(&self) -> u64 {
         let values = OPERATIONS
             .iter()

@@ -1,6 +1,7 @@
-//! An HTTP client for the servers of the vendor, who publishes releases. It reads the release list (a static file in
-//! the `manifest` format of self_update), downloads a release and uploads support bundles. It uses the configured proxy
-//! and certificate authority, if any. A downloaded release is verified like any other release file.
+//! An HTTP client for the servers of the vendor, who publishes releases. It reads the release list
+//! (a static file in the `manifest` format of self_update), downloads a release and uploads support
+//! bundles. It uses the configured proxy and certificate authority, if any. A downloaded release is
+//! verified like any other release file.
 
 use std::fs::File;
 use std::io;
@@ -61,8 +62,8 @@ pub struct Vendor {
     pub proxy: Option<String>,
     /// The file of CA certificates that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored here. It could expose the secret in a URL from
-    /// this machine's own configuration file.
+    /// The name of a cluster-wide proxy or CA setting that is ignored here. It could expose the
+    /// secret in a URL from this machine's own configuration file.
     pub ignored: Option<&'static str>,
 }
 
@@ -78,8 +79,8 @@ impl Vendor {
         )
     }
 
-    /// Downloads the newest release above `current`. `None` if there is none. A failed download leaves its beginning in the
-    /// data directory, if there is one, for the next call. Blocks.
+    /// Downloads the newest release above `current`. `None` if there is none. A failed download
+    /// leaves its beginning in the data directory, if there is one, for the next call. Blocks.
     pub fn fetch_newest_release(
         &self,
         current: &str,
@@ -147,8 +148,8 @@ impl Vendor {
         Ok(newest.map(|(version, _url)| version))
     }
 
-    /// Sends one request, follows no redirect, and writes the body of a successful response to `writer`. It fails after
-    /// `timeout`, or after a minute of silence. Blocks.
+    /// Sends one request, follows no redirect, and writes the body of a successful response to
+    /// `writer`. It fails after `timeout`, or after a minute of silence. Blocks.
     pub(crate) fn exchange(
         &self,
         method: Method,
@@ -186,8 +187,8 @@ impl Vendor {
         ))
     }
 
-    /// Tests the connection without an upload, because a presigned URL may accept only one file. Any response counts as
-    /// success. Blocks.
+    /// Tests the connection without an upload, because a presigned URL may accept only one file.
+    /// Any response counts as success. Blocks.
     pub fn probe_upload_url(&self) -> Result<String, String> {
         let url = redact::addresses(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
@@ -206,14 +207,14 @@ impl Vendor {
         let list = String::from_utf8_lossy(&list);
         let plain = without_version_prefixes(&list);
 
-        // File names are relative to the list's URL after redirects. The query is cut off because it may contain
-        // slashes.
+        // File names are relative to the list's URL after redirects. The query is cut off because
+        // it may contain slashes.
         let releases = parse_manifest(
             plain.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
         );
-        // Drop the parser's error. It quotes the response, which would let an admin read from any server on the site's
-        // network.
+        // Drop the parser's error. It quotes the response, which would let an admin read from any
+        // server on the site's network.
         releases.map_err(|_parse_error| {
             format!(
                 "its answer of {} bytes is no list of releases, such as {LIST_FORM}",
@@ -241,9 +242,11 @@ impl Vendor {
         Ok(Some((newest.version().to_owned(), file_url(newest)?)))
     }
 
-    /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
+    /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
+    /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
+        // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a
+        // directory.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));
@@ -438,7 +441,8 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
     ))
 }
 
-/// A `Location` that is a complete URL, as written. Normalizing it could invalidate a signature over its query.
+/// A `Location` that is a complete URL, as written. Normalizing it could invalidate a signature
+/// over its query.
 fn absolute_location(response: &Response) -> Option<String> {
     let location = response
         .head

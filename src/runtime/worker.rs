@@ -1,8 +1,9 @@
-//! Spawns named, counted and measured tasks. No other code on this layer or above spawns async tasks. A panic is logged with
-//! the task's name and harms no other task.
+//! Spawns named, counted and measured tasks. No other code on this layer or above spawns async
+//! tasks. A panic is logged with the task's name and harms no other task.
 //!
-//! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot restart ([`vital`]),
-//! the process exits with a message and the supervisor restarts it. `base::tasks` holds the statistics.
+//! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot
+//! restart ([`vital`]), the process exits with a message and the supervisor restarts it.
+//! `base::tasks` holds the statistics.
 
 use std::future::Future;
 use std::io;
@@ -37,7 +38,8 @@ pub fn running() -> usize {
     tasks::running()
 }
 
-/// Runs a task that ends by itself. A panic in it is reported by the panic hook of `app`, and counted.
+/// Runs a task that ends by itself. A panic in it is reported by the panic hook of `app`, and
+/// counted.
 pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -56,7 +58,8 @@ pub async fn complete<T: Send + 'static>(
     })?
 }
 
-/// Like [`spawn`], for a task that clients wait for and whose polls are short. See [`tasks::request_queue`].
+/// Like [`spawn`], for a task that clients wait for and whose polls are short. See
+/// [`tasks::request_queue`].
 pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     tasks::request_queue::spawn(NAME.scope(name, tasks::once(name, task)));
 }
@@ -70,8 +73,8 @@ fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<
     tokio::spawn(NAME.scope(name, task))
 }
 
-/// Runs a task that sends pieces to `to`. If it panics, the receiver gets an error, so that it does not take the
-/// truncated stream for a complete one.
+/// Runs a task that sends pieces to `to`. If it panics, the receiver gets an error, so that it does
+/// not take the truncated stream for a complete one.
 pub fn feed<P: Send + 'static>(
     name: &'static str,
     to: mpsc::Sender<io::Result<P>>,
@@ -90,8 +93,8 @@ pub fn feed<P: Send + 'static>(
     })
 }
 
-/// Runs a long-lived task, and restarts it after a panic. Too many panics end the process. A task that returns normally
-/// is not restarted.
+/// Runs a long-lived task, and restarts it after a panic. Too many panics end the process. A task
+/// that returns normally is not restarted.
 pub fn keep<F>(name: &'static str, begin: impl Fn() -> F + Send + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -135,7 +138,8 @@ fn end(name: &'static str, why: &str, what: &'static str) -> ! {
     exit::die(Exit::Internal)
 }
 
-/// Runs blocking work on a separate thread. Fails with [`NodeError::Io`] if it panics or the runtime is shutting down.
+/// Runs blocking work on a separate thread. Fails with [`NodeError::Io`] if it panics or the
+/// runtime is shutting down.
 pub fn block<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,

@@ -1,5 +1,6 @@
-//! The file `appended` of the data directory: a time that is later than every key which this node has made for an append.
-//! With it, keys go on rising after a restart with a clock that was set back.
+//! The file `appended` of the data directory: a time that is later than every key which this node
+//! has made for an append. With it, keys go on rising after a restart with a clock that was set
+//! back.
 
 use std::path::Path;
 use std::{fs, io};

@@ -1,5 +1,5 @@
-//! Stores the state of `proto::cluster::clock` in `journal/clock`. The file is replaced atomically and durably about once an
-//! hour.
+//! Stores the state of `proto::cluster::clock` in `journal/clock`. The file is replaced atomically
+//! and durably about once an hour.
 
 use std::path::Path;
 use std::{fs, io};

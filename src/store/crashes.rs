@@ -1,6 +1,7 @@
-//! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written atomically and durably. Count and
-//! bytes are bounded for each node, and the oldest go first. `ID.todo` marks a report that peers still need. Reports stay
-//! outside the key-value store, because that may be what failed.
+//! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written
+//! atomically and durably. Count and bytes are bounded for each node, and the oldest go first.
+//! `ID.todo` marks a report that peers still need. Reports stay outside the key-value store,
+//! because that may be what failed.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -49,8 +50,9 @@ impl Crashes {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Stores a report, removing the node's oldest ones to make room. A stored report is replaced only by one with more
-    /// repeats. Fails with `QuotaExceeded` if there are reports of too many nodes.
+    /// Stores a report, removing the node's oldest ones to make room. A stored report is replaced
+    /// only by one with more repeats. Fails with `QuotaExceeded` if there are reports of too many
+    /// nodes.
     pub fn keep(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT);
         if path.exists() {

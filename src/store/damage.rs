@@ -42,8 +42,8 @@ impl Damage {
         self.repairs.fetch_add(1, Ordering::Release);
     }
 
-    /// Rises after each repair. Keys then become readable without an event, so whoever has skipped damaged keys must scan
-    /// again.
+    /// Rises after each repair. Keys then become readable without an event, so whoever has skipped
+    /// damaged keys must scan again.
     pub fn repairs(&self) -> u64 {
         self.repairs.load(Ordering::Acquire)
     }

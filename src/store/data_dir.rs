@@ -38,8 +38,8 @@ impl Drop for DataDir {
     }
 }
 
-/// Whether this directory was copied while a node ran in it, so that its files are from different moments. The lock
-/// file of such a copy holds an inode number other than its own.
+/// Whether this directory was copied while a node ran in it, so that its files are from different
+/// moments. The lock file of such a copy holds an inode number other than its own.
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
     let named = fs::read_to_string(&path)
@@ -57,9 +57,10 @@ const SUBDIRS: [&str; 8] = [
 impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
     ///
-    /// The directory must belong to this user: another owner could not read what the node writes, and could replace its
-    /// files. Root may own it too, because root can do that anyway and Kubernetes mounts volumes as root's with group
-    /// write access. The node cannot change the mode of such a directory, so it restricts the subdirectories.
+    /// The directory must belong to this user: another owner could not read what the node writes,
+    /// and could replace its files. Root may own it too, because root can do that anyway and
+    /// Kubernetes mounts volumes as root's with group write access. The node cannot change the mode
+    /// of such a directory, so it restricts the subdirectories.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -121,8 +122,9 @@ pub fn claim(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Fails with `NotOurs` if this process is root and another user owns the data directory, a part of its layout or a
-/// release in it. That user could choose what root runs and where root writes. Changes nothing.
+/// Fails with `NotOurs` if this process is root and another user owns the data directory, a part of
+/// its layout or a release in it. That user could choose what root runs and where root writes.
+/// Changes nothing.
 pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -190,7 +192,8 @@ pub fn is_disk_full(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// For a write that a start can do without, because a node must start and serve reads on a full disk.
+/// For a write that a start can do without, because a node must start and serve reads on a full
+/// disk.
 pub fn unless_disk_is_full(written: io::Result<()>) -> io::Result<()> {
     match written {
         Err(error) if is_disk_full(error.kind()) => Ok(()),

@@ -1,5 +1,5 @@
-//! The journal's view of a directory. [`FsDisk`] is the real one. Tests implement the same trait with faults, crashes
-//! and simulated machines.
+//! The journal's view of a directory. [`FsDisk`] is the real one. Tests implement the same trait
+//! with faults, crashes and simulated machines.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
@@ -107,7 +107,8 @@ impl Disk for FsDisk {
             .write(true)
             .open(self.dir.join(name))?;
 
-        // Readahead would cache the file in large folios, and each small write would then dirty up to 2 MiB.
+        // Readahead would cache the file in large folios, and each small write would then dirty up
+        // to 2 MiB.
         let _only_advice = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
         Ok(file)
     }

@@ -1,5 +1,6 @@
-//! The file `documents` of the data directory records the time up to which this node has switched to staged versions.
-//! It keeps an isolated node from serving an older version when its clock goes back.
+//! The file `documents` of the data directory records the time up to which this node has switched
+//! to staged versions. It keeps an isolated node from serving an older version when its clock goes
+//! back.
 
 use std::path::Path;
 use std::{fs, io};

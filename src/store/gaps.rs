@@ -1,14 +1,15 @@
-//! The keys that the storage index may have lost. They answer `corrupt` until other owners have refilled them, or an operator
-//! has accepted the loss. All other keys are served as usual.
+//! The keys that the storage index may have lost. They answer `corrupt` until other owners have
+//! refilled them, or an operator has accepted the loss. All other keys are served as usual.
 //!
-//! A salvage knows only the range of a lost block or table, so its gaps begin *unverified*. The partition's summary still
-//! describes what was written. The scrub compares the two, and narrows the gaps to the buckets and Merkle leaves that differ.
+//! A salvage knows only the range of a lost block or table, so its gaps begin *unverified*. The
+//! partition's summary still describes what was written. The scrub compares the two, and narrows
+//! the gaps to the buckets and Merkle leaves that differ.
 //!
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
 //! ```
-//! Releases before 0.6.0 write and read only `ranges`. They would serve outdated values, so a file with such a gap has no
-//! `ranges`, and they refuse it.
+//! Releases before 0.6.0 write and read only `ranges`. They would serve outdated values, so a file
+//! with such a gap has no `ranges`, and they refuse it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -42,7 +43,8 @@ const CONTEXT: &[u8] = b"gaps";
 pub struct Gap {
     keys: Range<Vec<u8>>,
     pub leaves: Leaves,
-    /// Whether the values that are left may be outdated. Otherwise only absent and damaged keys are lost.
+    /// Whether the values that are left may be outdated. Otherwise only absent and damaged keys are
+    /// lost.
     pub hides_newer: bool,
     pub extent: Extent,
 }
@@ -88,8 +90,8 @@ impl Gap {
         })
     }
 
-    /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after` itself. `None` where the
-    /// gap's bound is no key.
+    /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after`
+    /// itself. `None` where the gap's bound is no key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.keys;
@@ -195,7 +197,8 @@ impl Gaps {
         self.any(|gap| gap.overlaps(from, to))
     }
 
-    /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in [`Gap::listing_bounds`].
+    /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in
+    /// [`Gap::listing_bounds`].
     pub fn affects(
         &self,
         partition: PartitionId,
@@ -278,7 +281,8 @@ impl Gaps {
         })
     }
 
-    /// Keeps the unverified gaps of these partitions as they are. A summary that is built from what is left proves nothing.
+    /// Keeps the unverified gaps of these partitions as they are. A summary that is built from what
+    /// is left proves nothing.
     pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
         self.change(|all| {
             for gap in all

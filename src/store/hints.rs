@@ -1,10 +1,11 @@
-//! The files of hints: keys that other nodes have missed, without their values. They are never synced, because anti-entropy
-//! covers a lost hint.
+//! The files of hints: keys that other nodes have missed, without their values. They are never
+//! synced, because anti-entropy covers a lost hint.
 //!
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
 //! ```
-//! There is no checksum. A damaged key mostly fails to match its partition, and otherwise costs one needless read.
+//! There is no checksum. A damaged key mostly fails to match its partition, and otherwise costs one
+//! needless read.
 
 use std::io::Write;
 use std::path::PathBuf;

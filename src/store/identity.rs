@@ -1,10 +1,12 @@
-//! The node's identity: cluster id, node id and the cluster's certificate authority, all set at the first start.
+//! The node's identity: cluster id, node id and the cluster's certificate authority, all set at the
+//! first start.
 //!
-//! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the authority), `node.pem`
-//! and `node.key` (the certificate for other nodes, see [`peer`]), `server.pem` (the certificate for clients, see
-//! [`server`]) and `operators` (logins for the rescue console, see [`operators`]). `born` in `node.json` records that
-//! the first start finished. Until then journals may be created. Afterwards a missing journal means data loss, and the
-//! node refuses to start.
+//! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the
+//! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
+//! `server.pem` (the certificate for clients, see [`server`]) and `operators` (logins for the
+//! rescue console, see [`operators`]). `born` in `node.json` records that the first start finished.
+//! Until then journals may be created. Afterwards a missing journal means data loss, and the node
+//! refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -79,7 +81,8 @@ struct NodeFile {
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// Used when there is a format level. A program that knows no levels stops at this text, and prints it.
+    /// Used when there is a format level. A program that knows no levels stops at this text, and
+    /// prints it.
     Notice(String),
 }
 
@@ -148,8 +151,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     }))
 }
 
-/// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes it. After an error
-/// the next attempt starts over.
+/// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes
+/// it. After an error the next attempt starts over.
 pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();
@@ -181,8 +184,8 @@ pub struct IssuedIdentity {
     pub key: Redacted<String>,
 }
 
-/// Stores the identity of a node that joins a cluster. [`confirm`] completes it. After an error the next attempt starts
-/// over.
+/// Stores the identity of a node that joins a cluster. [`confirm`] completes it. After an error the
+/// next attempt starts over.
 pub fn join(
     dir: &Path,
     cluster: ClusterId,
@@ -242,7 +245,8 @@ pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdenti
     })
 }
 
-/// Records that the node's journals exist. After an error the next start resumes the initialization.
+/// Records that the node's journals exist. After an error the next start resumes the
+/// initialization.
 pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(
         dir,
@@ -261,8 +265,8 @@ pub fn level(dir: &Path) -> Level {
         .unwrap_or_default()
 }
 
-/// Records a format level before any data of that level is stored, so that an older release does not mistake it for
-/// damage. Fails with `Newer` if this release is itself below the level.
+/// Records a format level before any data of that level is stored, so that an older release does
+/// not mistake it for damage. Fails with `Newer` if this release is itself below the level.
 pub fn mark(dir: &Path, format: &Format) -> Result<(), IdentityError> {
     let _alone = WRITING.lock();
     if let Some(identity) = read(dir)?.filter(|_| level(dir) < format.level) {
@@ -323,8 +327,9 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     ])
 }
 
-/// The authority's certificate does not expire, whatever the clock showed at creation: trust ends when clients remove
-/// it. The parameters must be the same on every call, so that issued certificates match the authority.
+/// The authority's certificate does not expire, whatever the clock showed at creation: trust ends
+/// when clients remove it. The parameters must be the same on every call, so that issued
+/// certificates match the authority.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);
@@ -340,8 +345,8 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     )
 }
 
-/// Always P-256, whatever rcgen's default is: the pins of peers and the bundle's search for secrets know only this curve,
-/// and small devices verify it fastest.
+/// Always P-256, whatever rcgen's default is: the pins of peers and the bundle's search for secrets
+/// know only this curve, and small devices verify it fastest.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
@@ -371,7 +376,8 @@ fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
     })
 }
 
-/// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those files.
+/// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those
+/// files.
 pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();

@@ -1,5 +1,6 @@
-//! The index maps sorted keys to sealed objects. It follows the journal, and only a checkpoint waits for its disk
-//! writes. [`fjall`] is the tree, [`chunks`] keeps the chunks of files out of it, and [`memory`] replaces both in tests.
+//! The index maps sorted keys to sealed objects. It follows the journal, and only a checkpoint
+//! waits for its disk writes. [`fjall`] is the tree, [`chunks`] keeps the chunks of files out of
+//! it, and [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -80,14 +81,15 @@ pub trait Index: Send + Sync + 'static {
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         Ok(self.get(key)?.map(Into::into))
     }
-    /// Reads a large object without filling the main cache. After `None`, only an ordinary read can tell.
+    /// Reads a large object without filling the main cache. After `None`, only an ordinary read can
+    /// tell.
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.get_shared(key)
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
-    /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts no flush, so the
-    /// caller must call [`Self::seal`] once the index [`Self::is_full`].
+    /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts
+    /// no flush, so the caller must call [`Self::seal`] once the index [`Self::is_full`].
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
         self.apply(&Change::all_of(changes))
     }
@@ -95,7 +97,8 @@ pub trait Index: Send + Sync + 'static {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
-    /// The present keys with `pending` applied on top. Its files stay on disk until the result is dropped.
+    /// The present keys with `pending` applied on top. Its files stay on disk until the result is
+    /// dropped.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
     /// Whether the changes in memory are enough for a flush.
     fn is_full(&self) -> bool;
@@ -103,11 +106,13 @@ pub trait Index: Send + Sync + 'static {
     fn has_unsealed_changes(&self) -> bool;
     /// Adds the position as a change. The caller seals it next.
     fn record_position(&self, position: IndexPosition);
-    /// The recorded position. `None` also if later changes were made without one, as by a release before 0.6.0.
+    /// The recorded position. `None` also if later changes were made without one, as by a release
+    /// before 0.6.0.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Starts to flush all changes so far.
     fn seal(&self);
-    /// Returns when all sealed changes are durable in synced tables that the index's manifest lists.
+    /// Returns when all sealed changes are durable in synced tables that the index's manifest
+    /// lists.
     fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError>;
     /// Returns when all changes so far are durable.
     fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
@@ -116,17 +121,19 @@ pub trait Index: Send + Sync + 'static {
     }
     /// The number of the newest change that the index holds. Each change gets a higher one.
     fn last_change(&self) -> Option<u64>;
-    /// Reports the bytes of values that the latest changes have removed. Enough of them make the index reclaim space.
+    /// Reports the bytes of values that the latest changes have removed. Enough of them make the
+    /// index reclaim space.
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Takes [`Self::garbage_bytes`] of the last run. Without it, a start measures all tables if any has a removal.
+    /// Takes [`Self::garbage_bytes`] of the last run. Without it, a start measures all tables if
+    /// any has a removal.
     fn restore_garbage(&self, bytes: u64);
     /// While space is short, the index reclaims even small amounts of it.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
     fn bytes(&self) -> u64;
-    /// The files that the next open needs. If a file is missing and a later call still lists it, someone else removed
-    /// it.
+    /// The files that the next open needs. If a file is missing and a later call still lists it,
+    /// someone else removed it.
     fn files(&self) -> Vec<PathBuf>;
 }

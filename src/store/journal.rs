@@ -1,9 +1,10 @@
-//! The journal is a node's durable source of truth: append-only, preallocated segments of hash-chained commit groups.
-//! One group is in flight at a time, and it is acked after the fdatasync that covers it. The caller defines what
-//! records mean.
+//! The journal is a node's durable source of truth: append-only, preallocated segments of
+//! hash-chained commit groups. One group is in flight at a time, and it is acked after the
+//! fdatasync that covers it. The caller defines what records mean.
 //!
 //! - [`mod@format`]: the byte layout of segments and groups.
-//! - [`superblock`]: the journal's owner and the checkpoint (the "proven" position) where replay starts.
+//! - [`superblock`]: the journal's owner and the checkpoint (the "proven" position) where replay
+//!   starts.
 //! - [`log`]: append, sync, rotate, purge.
 //! - [`recovery`]: opens a log from its files, or refuses them.
 //! - [`writer`]: the thread that owns a log and serves all writers.

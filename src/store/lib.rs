@@ -1,4 +1,5 @@
-//! The storage layer owns the data files. The journal is the source of truth, and the index follows it.
+//! The storage layer owns the data files. The journal is the source of truth, and the index follows
+//! it.
 
 pub mod appended;
 pub mod cache_size;

@@ -1,16 +1,16 @@
-//! A log of lines in bounded segments, with an index of time, level and marks for each block of lines. One [`Writer`]
-//! appends. A [`Reader`] works from any process, with or without a writer. The caller defines what lines mean and
-//! supplies a [`Mark`] for each.
+//! A log of lines in bounded segments, with an index of time, level and marks for each block of
+//! lines. One [`Writer`] appends. A [`Reader`] works from any process, with or without a writer.
+//! The caller defines what lines mean and supplies a [`Mark`] for each.
 //!
-//! A line's position is the total size of all lines ever written before it. Segments are named by the position of their
-//! first line, so positions stay valid when the oldest segment is removed.
+//! A line's position is the total size of all lines ever written before it. Segments are named by
+//! the position of their first line, so positions stay valid when the oldest segment is removed.
 //!
 //! ```text
 //! 00000000000000000000.log   lines, each ended by a newline          00000000000000000000.idx   entries (block.rs)
 //! ```
 //!
-//! The log is best effort: a line torn by a crash is cut off, an unreadable line is counted and skipped, and a missing
-//! or damaged index is rebuilt.
+//! The log is best effort: a line torn by a crash is cut off, an unreadable line is counted and
+//! skipped, and a missing or damaged index is rebuilt.
 
 use std::fs::File;
 use std::io::Write;
@@ -90,8 +90,9 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with `InvalidInput` if the
-    /// line is too long, empty or contains a newline. After another error the lines since the last flush may be lost.
+    /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with
+    /// `InvalidInput` if the line is too long, empty or contains a newline. After another error the
+    /// lines since the last flush may be lost.
     pub fn append(&mut self, mark: &Mark, line: &[u8]) -> io::Result<u64> {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -190,8 +191,8 @@ impl Drop for Writer {
     }
 }
 
-/// Opens a segment for appending, cuts off a torn line and completes its index. A last block that is less than half
-/// full stays open.
+/// Opens a segment for appending, cuts off a torn line and completes its index. A last block that
+/// is less than half full stays open.
 fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Block)> {
     let log = options().read(true).open(log_path(dir, base))?;
     let mut blocks = read::blocks(dir, base, &log, read)?;

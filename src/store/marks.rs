@@ -1,5 +1,5 @@
-//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the purge floors.
-//! The small file is replaced atomically and durably.
+//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions
+//! and the purge floors. The small file is replaced atomically and durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,10 +25,11 @@ const CONTEXT: &[u8] = b"marks";
 pub struct Marks {
     /// The layout version below which this node refuses requests.
     pub adopted: u64,
-    /// The partitions that this node has merged, each with the layout version that introduced the owner list it merged
-    /// for.
+    /// The partitions that this node has merged, each with the layout version that introduced the
+    /// owner list it merged for.
     pub synced: BTreeMap<PartitionId, u64>,
-    /// Identifies the last start and always increases: the wall clock's milliseconds, or the previous value plus one.
+    /// Identifies the last start and always increases: the wall clock's milliseconds, or the
+    /// previous value plus one.
     pub starts: u64,
     /// The hints of releases before 0.5.0, by partition. Anti-entropy covers them.
     pub missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
@@ -122,7 +123,8 @@ impl MarksFile {
         look(&self.lock())
     }
 
-    /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the marks are unchanged.
+    /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the
+    /// marks are unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
         let _turn = self.writing.lock();
         let before = self.lock().clone();

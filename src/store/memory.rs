@@ -1,12 +1,13 @@
-//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is replaced atomically and
-//! durably. For this node's journals it holds their numbers, the start of the first run in doubt, and any loss not yet
-//! refilled. For peers it holds their durable positions. Those change with every write and are saved lazily.
+//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is
+//! replaced atomically and durably. For this node's journals it holds their numbers, the start of
+//! the first run in doubt, and any loss not yet refilled. For peers it holds their durable
+//! positions. Those change with every write and are saved lazily.
 //!
-//! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and report the
-//! difference.
+//! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and
+//! report the difference.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill end with incomplete sources. It is separate so that older
-//! releases can still read `memory`.
+//! The empty file `journal/loss-accepted` lets the current refill end with incomplete sources. It
+//! is separate so that older releases can still read `memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,8 +31,8 @@ const CONTEXT: &[u8] = b"memory";
 pub struct Own {
     /// A random id that changes when a loss has been refilled.
     pub journal: u64,
-    /// The last durable group at the start of the first run that could not confirm it. `None` if the last run confirmed
-    /// it.
+    /// The last durable group at the start of the first run that could not confirm it. `None` if
+    /// the last run confirmed it.
     pub doubt: Option<u64>,
 }
 
@@ -64,7 +65,8 @@ pub struct MemoryFile {
     is_loss_accepted: AtomicBool,
 }
 
-/// What a stopped node has recorded. Changes nothing. Without a valid file, the node's next start asks its peers.
+/// What a stopped node has recorded. Changes nothing. Without a valid file, the node's next start
+/// asks its peers.
 pub fn read(dir: &Path) -> io::Result<Option<Known>> {
     match fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),

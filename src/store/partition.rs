@@ -1,8 +1,10 @@
-//! Reads and writes the keys of a node's partitions, on top of the journal, the overlay and the index.
+//! Reads and writes the keys of a node's partitions, on top of the journal, the overlay and the
+//! index.
 //!
-//! A write goes to the journal and stays in the partition's overlay until the index has it. A read returns only durable
-//! data. A read-modify-write builds on the newest version, durable or not, because the journal keeps their order.
-//! [`Store::update`] holds the partition's lock while it reads the old value, computes the new one and queues it.
+//! A write goes to the journal and stays in the partition's overlay until the index has it. A read
+//! returns only durable data. A read-modify-write builds on the newest version, durable or not,
+//! because the journal keeps their order. [`Store::update`] holds the partition's lock while it
+//! reads the old value, computes the new one and queues it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,7 +64,8 @@ pub enum StoreError {
         "the key's values together have {len} bytes, more than one record may have; nothing was stored"
     )]
     TooLarge { len: usize },
-    /// The data was read below this partition's floor, so it may have been deleted and purged since.
+    /// The data was read below this partition's floor, so it may have been deleted and purged
+    /// since.
     #[error("what came is older than what was purged here since; nothing was stored")]
     BelowFloor,
     #[error("the disk is full; nothing was stored")]
@@ -79,8 +82,8 @@ pub enum StoreError {
     Unknown,
 }
 
-/// For a scan that must get past a damaged object. The store has reported the damage, and the other replicas process that
-/// key. Any other failure stays an error.
+/// For a scan that must get past a damaged object. The store has reported the damage, and the other
+/// replicas process that key. Any other failure stays an error.
 pub fn skip_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
     if matches!(read, Err(StoreError::Corrupt { .. })) {
         Ok(None)
@@ -129,7 +132,8 @@ impl Pending {
         }
     }
 
-    /// The last object of this write as the journal gets it, so that a message need not encode it again.
+    /// The last object of this write as the journal gets it, so that a message need not encode it
+    /// again.
     pub fn take_sealed(&mut self) -> Option<Sealed> {
         self.sealed
             .take()
@@ -213,7 +217,8 @@ struct Entry {
     sequence: Sequence,
     /// Sealed, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// Known only if it replaced the version in the index. A version in the overlay may yet be refused or skipped.
+    /// Known only if it replaced the version in the index. A version in the overlay may yet be
+    /// refused or skipped.
     before: Before,
     /// What it counts toward the limit of the overlay.
     charged_bytes: usize,
@@ -247,8 +252,8 @@ struct Shared<I> {
     feeds: feeds::Feeds,
     log_events: logs::LogEvents,
     fields: Arc<fields::Fields>,
-    /// The journal refused a write of this actor that another node may have received. The actor must stop writing,
-    /// because its next version would claim to have seen that write.
+    /// The journal refused a write of this actor that another node may have received. The actor
+    /// must stop writing, because its next version would claim to have seen that write.
     burnt: AtomicBool,
     /// The store's files are gone, so the next start would not find new writes.
     adrift: AtomicBool,
@@ -307,8 +312,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         *self.actor.read()
     }
 
-    /// Switches to a new actor and waits until it is on disk. An actor must know all it ever wrote to a key, so the
-    /// node calls this before it drops keys. On an error the old actor stays.
+    /// Switches to a new actor and waits until it is on disk. An actor must know all it ever wrote
+    /// to a key, so the node calls this before it drops keys. On an error the old actor stays.
     pub async fn renew(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
@@ -364,8 +369,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.fields.set_short_of_space(is_short);
     }
 
-    /// Runs a read-modify-write of one key under its partition's lock. `decide` gets the newest object and must not
-    /// block.
+    /// Runs a read-modify-write of one key under its partition's lock. `decide` gets the newest
+    /// object and must not block.
     pub fn update<T>(
         &self,
         key: &IndexKey,
@@ -398,7 +403,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         let (entry, record, answer) = match decide(old.as_ref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
             Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
-            // Checked under the partition's lock: the flag is set before refused writes leave the overlay.
+            // Checked under the partition's lock: the flag is set before refused writes leave the
+            // overlay.
             Decision::Store(..) | Decision::Log(..)
                 if origin == Origin::Here && self.is_burnt() =>
             {
@@ -462,8 +468,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Queues a record, preceded by its change log entry if it has one. Queues both or neither. `old` is the newest object
-    /// of the key, if the caller has looked it up.
+    /// Queues a record, preceded by its change log entry if it has one. Queues both or neither.
+    /// `old` is the newest object of the key, if the caller has looked it up.
     fn submit(
         &self,
         partition: &mut Partition,
@@ -538,7 +544,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's summary includes all its writes, and none is recent enough to be in flight to other owners.
+    /// Whether a partition's summary includes all its writes, and none is recent enough to be in
+    /// flight to other owners.
     pub fn is_settled(&self, partition: PartitionId) -> bool {
         let is_applied = self.shared.lock(partition).overlay.is_empty();
         is_applied && self.summaries().is_quiet(partition)
@@ -548,7 +555,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).floor.get()
     }
 
-    /// Raises the floor in memory, so that data read below it is refused. Returns whether it was lower.
+    /// Raises the floor in memory, so that data read below it is refused. Returns whether it was
+    /// lower.
     pub fn raise_floor(&self, partition: PartitionId, to: u64) -> bool {
         self.shared.lock(partition).floor.raise(to)
     }
@@ -603,8 +611,9 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Flushes queued writes, checkpoints the index and closes the journal. Blocks.
     pub fn close(&self) {
-        // The barrier lets all submitted records reach the index before it stops. The journal closes last so that it
-        // records the checkpoint; otherwise the next start would replay those records.
+        // The barrier lets all submitted records reach the index before it stops. The journal
+        // closes last so that it records the checkpoint; otherwise the next start would replay
+        // those records.
         let (ack, acked) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
             let _full_or_poisoned = acked.blocking_recv();

@@ -1,6 +1,7 @@
-//! Repairs the store of a stopped node. Each repair first finds out what is lost, so that the caller can record that before
-//! anything changes. It writes no index itself: objects go through a journal and the ordinary replay, so that the summaries
-//! and the field indexes follow. Each can be interrupted and repeated.
+//! Repairs the store of a stopped node. Each repair first finds out what is lost, so that the
+//! caller can record that before anything changes. It writes no index itself: objects go through a
+//! journal and the ordinary replay, so that the summaries and the field indexes follow. Each can be
+//! interrupted and repeated.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -83,7 +84,8 @@ pub enum Fit {
     JournalIsOlder(JournalError),
 }
 
-/// Compares the positions of an intact index and of a journal that ends with `last_group`. Changes nothing.
+/// Compares the positions of an intact index and of a journal that ends with `last_group`. Changes
+/// nothing.
 pub fn compare_positions(
     journal: &Path,
     index: &Path,
@@ -204,8 +206,8 @@ fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// How much of the journal the index under `dir` holds: the first group that it may lack, and whether its derived data
-/// describes exactly that state.
+/// How much of the journal the index under `dir` holds: the first group that it may lack, and
+/// whether its derived data describes exactly that state.
 fn position_of_index(
     dir: &Path,
     checkpoint: Option<u64>,
@@ -217,8 +219,8 @@ fn position_of_index(
     }
 }
 
-/// Makes the tables record that they hold all groups before `next_group`. After groups without a change, only the summaries
-/// know that.
+/// Makes the tables record that they hold all groups before `next_group`. After groups without a
+/// change, only the summaries know that.
 fn advance_position(
     dir: &Path,
     checkpoint: Option<u64>,

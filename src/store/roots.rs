@@ -1,5 +1,6 @@
-//! Detects directories that were removed or renamed under a running node. Writes to them would succeed, but the next
-//! start would not find them. It also checks the single files that the next start needs.
+//! Detects directories that were removed or renamed under a running node. Writes to them would
+//! succeed, but the next start would not find them. It also checks the single files that the next
+//! start needs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,8 +37,8 @@ impl Roots {
         )
     }
 
-    /// The first directory that is missing or was replaced. One that cannot be checked counts as present. A missing
-    /// journal is left to [`Files`], because a start recovers it like its files.
+    /// The first directory that is missing or was replaced. One that cannot be checked counts as
+    /// present. A missing journal is left to [`Files`], because a start recovers it like its files.
     pub fn gone(&self, data: &Path) -> Option<PathBuf> {
         let is_gone = |(name, was): &(&'static str, Who)| {
             let path = data.join(name);
@@ -67,8 +68,9 @@ pub enum Taken {
 pub struct Files(BTreeMap<PathBuf, Who>);
 
 impl Files {
-    /// The first needed file that is missing or was replaced. It must be `needed` both before and after the check,
-    /// which excludes files that the node removes itself. One that cannot be checked counts as present.
+    /// The first needed file that is missing or was replaced. It must be `needed` both before and
+    /// after the check, which excludes files that the node removes itself. One that cannot be
+    /// checked counts as present.
     pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<Taken> {
         let before = needed();
         self.0

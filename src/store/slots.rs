@@ -1,5 +1,6 @@
-//! The releases that this machine was updated to, and the choice of which one runs. `slots/RELEASE/` holds the signed
-//! file and its program, and `slots/state.json` holds the choice. The manually installed program is the final fallback.
+//! The releases that this machine was updated to, and the choice of which one runs.
+//! `slots/RELEASE/` holds the signed file and its program, and `slots/state.json` holds the choice.
+//! The manually installed program is the final fallback.
 //!
 //! A start on probation is counted before it happens, so no kind of failure can repeat forever.
 
@@ -69,7 +70,8 @@ impl Slots {
         data_dir::write_whole(&state_of(data), &serde_json::to_vec(self)?)
     }
 
-    /// Chooses what to start, and counts a start on probation. `installed` is the release of the installed program.
+    /// Chooses what to start, and counts a start on probation. `installed` is the release of the
+    /// installed program.
     pub fn choose(&mut self, installed: &str) -> Choice {
         match &mut self.trial {
             Some(trial) if trial.release == installed => {
@@ -126,7 +128,8 @@ pub fn way_back(data: &Path) -> Option<String> {
         trial,
         ..
     } = Slots::read(data);
-    // The format level may have risen just before the worker could record that the update is finished.
+    // The format level may have risen just before the worker could record that the update is
+    // finished.
     let reads_the_data =
         |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
     previous
@@ -134,8 +137,8 @@ pub fn way_back(data: &Path) -> Option<String> {
         .filter(reads_the_data)
 }
 
-/// Makes the previous release the one that starts next, and returns it. Returns `None` if there is none to roll back
-/// to.
+/// Makes the previous release the one that starts next, and returns it. Returns `None` if there is
+/// none to roll back to.
 pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = way_back(data) else {
         return Ok(None);

@@ -3,11 +3,13 @@
 use std::io;
 use std::path::Path;
 
-/// Writes are refused below this many free inodes, or a tenth of the total if that is less. A node creates some
-/// hundreds of files itself: journal segments, compaction tables, log segments and crash reports.
+/// Writes are refused below this many free inodes, or a tenth of the total if that is less. A node
+/// creates some hundreds of files itself: journal segments, compaction tables, log segments and
+/// crash reports.
 const FILES_RESERVE: u64 = 512;
-/// The index stops checkpointing below this many free inodes, because a checkpoint creates some tables and a list. This
-/// is lower than the reserve because a checkpoint also frees old journal segments.
+/// The index stops checkpointing below this many free inodes, because a checkpoint creates some
+/// tables and a list. This is lower than the reserve because a checkpoint also frees old journal
+/// segments.
 const PROOF_FILES: u64 = 32;
 
 /// Space of a file system, in bytes.

@@ -1,6 +1,7 @@
-//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is written on a blocking
-//! thread, and no thread is held while the client reads. An export that cannot be complete aborts instead of skipping a
-//! row. A CSV export reads the bucket twice, because its header lists the columns of all rows.
+//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is
+//! written on a blocking thread, and no thread is held while the client reads. An export that
+//! cannot be complete aborts instead of skipping a row. A CSV export reads the bucket twice,
+//! because its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -35,8 +36,8 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// How many entries this node reads ahead: enough to need few seeks per partition, and few enough to take only a few
-/// MiB.
+/// How many entries this node reads ahead: enough to need few seeks per partition, and few enough
+/// to take only a few MiB.
 const READ_AHEAD_ENTRIES: usize = 4 * ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -68,8 +69,8 @@ impl Exports {
         }
     }
 
-    /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is returned; a later one
-    /// aborts the stream.
+    /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is
+    /// returned; a later one aborts the stream.
     pub async fn export(
         &self,
         name: &str,
@@ -123,7 +124,8 @@ impl Exports {
                     Ok(next) => (chunk, job) = next,
                     Err(error) => {
                         tracing::error!(%error, bucket = name, "an export broke off");
-                        // The error aborts the response, and HTTP clients detect the missing final chunk.
+                        // The error aborts the response, and HTTP clients detect the missing final
+                        // chunk.
                         let _gone = to.send(Err(io::Error::other(error))).await;
                         return;
                     }
@@ -171,8 +173,8 @@ impl Exports {
     }
 }
 
-/// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines are in no
-/// particular order, and omit the bucket's definition.
+/// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines
+/// are in no particular order, and omit the bucket's definition.
 pub fn backup_lines(
     keys: &Keys,
     snapshot: Option<&Arc<Snapshot>>,
@@ -241,7 +243,8 @@ impl Lines {
     }
 }
 
-/// The next chunk of a job, or `None` at the end. It holds no thread while it waits for other nodes.
+/// The next chunk of a job, or `None` at the end. It holds no thread while it waits for other
+/// nodes.
 async fn next_chunk(mut job: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
@@ -302,7 +305,8 @@ impl ExportState {
         }
     }
 
-    /// Fetches the next page. A retry is safe, because a failed walk resumes after its last complete key.
+    /// Fetches the next page. A retry is safe, because a failed walk resumes after its last
+    /// complete key.
     async fn fetch_page(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {

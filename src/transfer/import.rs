@@ -1,9 +1,9 @@
-//! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an anonymous file, which is
-//! read twice. The first pass changes nothing, and refuses a file that cannot be read to its end or would silently lose
-//! rows.
+//! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an
+//! anonymous file, which is read twice. The first pass changes nothing, and refuses a file that
+//! cannot be read to its end or would silently lose rows.
 //!
-//! A row whose value is already stored is not written again, so an import can be repeated or resumed with the same
-//! result. If several rows have the same key, the last one wins.
+//! A row whose value is already stored is not written again, so an import can be repeated or
+//! resumed with the same result. If several rows have the same key, the last one wins.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -76,8 +76,8 @@ pub struct RowError {
     pub reason: String,
 }
 
-/// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`, `replaced` and
-/// `expired`.
+/// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`,
+/// `replaced` and `expired`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ImportReport {
     pub bucket: String,
@@ -170,7 +170,8 @@ impl FileKeys {
 }
 
 impl SurveyedFile {
-    /// Describes the changed columns, if the file would take one out of the stored rows of bucket `name`.
+    /// Describes the changed columns, if the file would take one out of the stored rows of bucket
+    /// `name`.
     pub async fn lost_column(
         &self,
         imports: &Imports,
@@ -240,10 +241,12 @@ impl Imports {
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
-        // Check access before the upload's result, because revoked access may be why the upload was aborted.
+        // Check access before the upload's result, because revoked access may be why the upload was
+        // aborted.
         self.control.recheck_access(caller)?;
         let mut surveyed = self.survey(file?, options).await?;
-        // Free the key digests. Only a mirroring source needs them, to delete the keys that its file lacks.
+        // Free the key digests. Only a mirroring source needs them, to delete the keys that its
+        // file lacks.
         drop(surveyed.take_keys());
 
         // Check again, because a source may have begun to mirror into the bucket during the upload.
@@ -288,7 +291,8 @@ impl Imports {
         })
     }
 
-    /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is valid.
+    /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is
+    /// valid.
     pub async fn prepare(
         &self,
         caller: &Caller,
@@ -355,8 +359,8 @@ impl Imports {
 }
 
 impl Import {
-    /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
-    /// the earlier rows are stored, and repeating the import resumes it.
+    /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the
+    /// import. After an error the earlier rows are stored, and repeating the import resumes it.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
         let Self {
             imports,
@@ -447,7 +451,8 @@ fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
     }
 
     let all = [known, &more].concat();
-    // If the union exceeds the header limits, record only this file's columns. An export discovers the others itself.
+    // If the union exceeds the header limits, record only this file's columns. An export discovers
+    // the others itself.
     let fits = rows::check_header(&all).is_ok();
     Some(if fits { all } else { new.to_vec() })
 }
@@ -475,11 +480,13 @@ struct Survey {
     definition: Option<exported::SourceBucket>,
     has_siblings: bool,
     sample: drift::Sample,
-    /// The seed of the key digests. It is random, so that a collision does not recur in the next import.
+    /// The seed of the key digests. It is random, so that a collision does not recur in the next
+    /// import.
     seed: u64,
     /// The digests of all keys.
     digests: HashSet<u64>,
-    /// The row number and line of the last row of each repeated key, by digest. One line may hold several rows.
+    /// The row number and line of the last row of each repeated key, by digest. One line may hold
+    /// several rows.
     repeated: HashMap<u64, (u64, u64)>,
     /// The first line that repeats a key, and that key.
     first_repeated: Option<(u64, String)>,
@@ -490,8 +497,8 @@ struct Survey {
 }
 
 impl Survey {
-    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it for an array of rows.
-    /// Returns the shape with which the second pass must read the file.
+    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it
+    /// for an array of rows. Returns the shape with which the second pass must read the file.
     fn scan_any_layout(
         file: &File,
         shape: ParseOptions,

@@ -1,4 +1,5 @@
-//! A JSON handler on one node, beside workerd with the same bundle, in interleaved rounds. Only Ringfort checks the token.
+//! A JSON handler on one node, beside workerd with the same bundle, in interleaved rounds. Only
+//! Ringfort checks the token.
 
 use std::fs;
 use std::os::unix::fs::symlink;

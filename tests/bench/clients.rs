@@ -252,7 +252,8 @@ impl Redis {
         Some(Self(BufReader::new(connect(port).await?)))
     }
 
-    /// An inline command and `WAIT 1` in one packet. Returns the values of the answer, none of which may have a line end.
+    /// An inline command and `WAIT 1` in one packet. Returns the values of the answer, none of
+    /// which may have a line end.
     pub async fn durably(&mut self, command: &str) -> Vec<String> {
         self.0
             .write_all(format!("{command}\r\nWAIT 1 5000\r\n").as_bytes())

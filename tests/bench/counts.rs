@@ -1,5 +1,6 @@
-//! Counts what one request makes three nodes do, by running them under callgrind. Counts depend less on the
-//! machine than times do. With `LIMITS=FILE`, a count that is far above the one in that file fails the run.
+//! Counts what one request makes three nodes do, by running them under callgrind. Counts depend
+//! less on the machine than times do. With `LIMITS=FILE`, a count that is far above the one in that
+//! file fails the run.
 
 use std::fs;
 use std::path::PathBuf;
@@ -44,7 +45,8 @@ const ALLOCATES: [&str; 11] = [
 fn under_callgrind(processes: &Processes, node: Command) -> Command {
     let options = "--tool=callgrind --fair-sched=yes --collect-bus=yes --collect-systime=yes --cache-sim=yes \
                    --instr-atstart=no --separate-recs=1 --compress-strings=no --callgrind-out-file=counts.%p";
-    // rustix asks `prctl` where the vDSO is, which valgrind has unmapped. With an empty answer it does without.
+    // rustix asks `prctl` where the vDSO is, which valgrind has unmapped. With an empty answer it
+    // does without.
     let strace = "-D -f -o /dev/null --seccomp-bpf -e trace=prctl -e inject=prctl:retval=0";
     let mut command = processes.command("strace", &format!("{strace} valgrind {options}"));
     command
@@ -175,7 +177,8 @@ async fn each(
     clients: usize,
     bytes: usize,
 ) -> Counts {
-    // Callgrind pauses a node to translate new code or to write a dump. The node then drops its connections.
+    // Callgrind pauses a node to translate new code or to write a dump. The node then drops its
+    // connections.
     for _ in 0..5 {
         let mut failed = 0;
         let (counts, seconds) = during(ours, async {

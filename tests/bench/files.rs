@@ -1,4 +1,5 @@
-//! Downloads of a random file from three nodes, beside nginx with `sendfile`, in interleaved rounds.
+//! Downloads of a random file from three nodes, beside nginx with `sendfile`, in interleaved
+//! rounds.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! What a small site takes: the time to start and to import, its memory, and its disk after a removal.
+//! What a small site takes: the time to start and to import, its memory, and its disk after a
+//! removal.
 
 use std::fs;
 use std::path::Path;

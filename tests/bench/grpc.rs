@@ -1,4 +1,5 @@
-//! The calls of etcd's gRPC API that the benchmarks need. The field numbers are those of etcd's `rpc.proto`.
+//! The calls of etcd's gRPC API that the benchmarks need. The field numbers are those of etcd's
+//! `rpc.proto`.
 #![expect(clippy::disallowed_methods, reason = "no part of a node")]
 
 use http_body_util::{BodyExt, Full};
@@ -53,7 +54,8 @@ impl Channel {
         ))
     }
 
-    /// A transaction that puts the value if the key's `mod_revision` is this one (0: absent). Returns the new one.
+    /// A transaction that puts the value if the key's `mod_revision` is this one (0: absent).
+    /// Returns the new one.
     pub async fn swap(&mut self, key: &str, revision: u64, value: &[u8]) -> Option<u64> {
         const TARGET_IS_MOD: [u8; 2] = [2 << 3, 2];
         let compare = [

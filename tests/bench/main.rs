@@ -1,10 +1,12 @@
-//! Makes the figures of `docs/reference/performance.md` and `docs/operation/sizing.md`. Everything runs on this machine, so use an idle one.
+//! Makes the figures of `docs/reference/performance.md` and `docs/operation/sizing.md`. Everything
+//! runs on this machine, so use an idle one.
 //!
 //! ```text
 //! [ROUNDS=5] [SECONDS_EACH=3] [PEERS=0] [BESIDE="OTHER-BINARY ..."] ringfort-bench BINARY [PART]...
 //! ```
 //!
-//! `BESIDE` adds other builds of Ringfort to the rounds. `PEERS=0` leaves out etcd, Redis and nginx.
+//! `BESIDE` adds other builds of Ringfort to the rounds. `PEERS=0` leaves out etcd, Redis and
+//! nginx.
 
 #![expect(clippy::disallowed_methods, reason = "no part of a node")]
 
@@ -52,7 +54,8 @@ pub fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
-/// Prints the medians of two series of interleaved rounds, their ratio, and the ratio in each round.
+/// Prints the medians of two series of interleaved rounds, their ratio, and the ratio in each
+/// round.
 pub fn compare(what: &str, ours: &[f64], peer: &str, theirs: &[f64]) {
     let ratios: Vec<f64> = ours
         .iter()

@@ -1,4 +1,5 @@
-//! The servers that Ringfort is compared with. etcd and Redis confirm a write when two of three disks have it.
+//! The servers that Ringfort is compared with. etcd and Redis confirm a write when two of three
+//! disks have it.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

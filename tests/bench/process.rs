@@ -59,7 +59,8 @@ impl Processes {
         self.processor_us_of_each().iter().sum()
     }
 
-    /// Includes the descendants: a supervisor and nginx have workers, and a worker has the engines of its app.
+    /// Includes the descendants: a supervisor and nginx have workers, and a worker has the engines
+    /// of its app.
     pub fn processor_us_of_each(&self) -> Vec<f64> {
         let ticks = |pid: &String| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();

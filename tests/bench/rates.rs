@@ -1,4 +1,5 @@
-//! The rates of objects, strong keys and jobs on three nodes, beside other builds, Redis Streams and the 3 + 3 layout.
+//! The rates of objects, strong keys and jobs on three nodes, beside other builds, Redis Streams
+//! and the 3 + 3 layout.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! A cluster of the binary under test, with default settings and a bucket `bench` of kind `lww`. Only its first three
-//! nodes store data.
+//! A cluster of the binary under test, with default settings and a bucket `bench` of kind `lww`.
+//! Only its first three nodes store data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,8 @@ impl Ringfort {
                 this.url(at)
             );
             let mut run = this.processes.command(binary, &line);
-            // A default backup would fall into a measurement. Earlier releases understand this value too.
+            // A default backup would fall into a measurement. Earlier releases understand this
+            // value too.
             run.env("RINGFORT_BACKUP_DIR", "");
             if let Some(tls) = tls {
                 let (certificate, key) = tls.write(this.processes.dir());

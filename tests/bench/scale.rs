@@ -195,7 +195,8 @@ pub async fn backup(binary: &Path) {
     );
 }
 
-/// Each device has a token of its own, and writes and reads 100 bytes once, over HTTPS connections that stay.
+/// Each device has a token of its own, and writes and reads 100 bytes once, over HTTPS connections
+/// that stay.
 pub async fn million_devices(binary: &Path) {
     let ours = Ringfort::start(binary, 1, Some(&Certificate::new())).await;
     let devices = setting("DEVICES", MILLION);

@@ -1,4 +1,5 @@
-//! What a push sink costs the writes of a strong bucket, with its delivery to a receiver that discards the events.
+//! What a push sink costs the writes of a strong bucket, with its delivery to a receiver that
+//! discards the events.
 
 use std::cell::Cell;
 use std::path::Path;

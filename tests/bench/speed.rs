@@ -1,4 +1,5 @@
-//! Rates beside other servers: a closed loop over 64 connections, 10,000 keys, random values of 1 KiB, interleaved rounds.
+//! Rates beside other servers: a closed loop over 64 connections, 10,000 keys, random values of 1
+//! KiB, interleaved rounds.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -365,7 +366,8 @@ pub async fn new_connections(binary: &Path) {
     );
 }
 
-/// Writers on three nodes send their next request at once, also after a refusal. The last round shows the recovery.
+/// Writers on three nodes send their next request at once, also after a refusal. The last round
+/// shows the recovery.
 pub async fn overload(binary: &Path) {
     const SPAN: Duration = Duration::from_secs(15);
     let ours = Ringfort::start(binary, 3, None).await;

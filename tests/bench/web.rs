@@ -1,5 +1,5 @@
-//! The web port: a room with 2,000 listeners on three nodes, and the assets of one node beside nginx in interleaved
-//! rounds. Each listener has a connection of its own, with HTTP/1.1.
+//! The web port: a room with 2,000 listeners on three nodes, and the assets of one node beside
+//! nginx in interleaved rounds. Each listener has a connection of its own, with HTTP/1.1.
 
 use std::fs;
 use std::ops::Range;
@@ -107,8 +107,9 @@ async fn room(site: &Site<'_>, scheme: &str) {
     println!("  resident KiB for each further listener, in workers and engines: {each:.1}");
 }
 
-/// Sends these messages through the nodes in turn, and returns the delay of each at each listener. A delay counts from
-/// when the message was due, so that a stall cannot hide by holding up the later ones.
+/// Sends these messages through the nodes in turn, and returns the delay of each at each listener.
+/// A delay counts from when the message was due, so that a stall cannot hide by holding up the
+/// later ones.
 async fn talk(
     site: &Site<'_>,
     cookie: &str,
@@ -259,7 +260,8 @@ async fn assets(site: &Site<'_>, scheme: &str) {
     }
 }
 
-/// With the headers for caches and security that Ringfort sends. `sendfile` pays only for the large file.
+/// With the headers for caches and security that Ringfort sends. `sendfile` pays only for the large
+/// file.
 async fn nginx_directives(site: &Site<'_>) -> String {
     let mut browser = site.browser(site.web_ports[0], None).await;
     let response = browser

@@ -1,8 +1,8 @@
 //! The one integration binary: the product as its users meet it, mostly as real processes.
 //!
-//! Each folder covers one subject. Test modules never import each other; what they share is in `support`.
-//! Two module names select tests: those in a module `root` need root, and those in a module `long` are left out of the
-//! check and run through a profile of `.config/nextest.toml`.
+//! Each folder covers one subject. Test modules never import each other; what they share is in
+//! `support`. Two module names select tests: those in a module `root` need root, and those in a
+//! module `long` are left out of the check and run through a profile of `.config/nextest.toml`.
 #![expect(
     clippy::cast_possible_truncation,
     clippy::disallowed_methods,

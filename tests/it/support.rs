@@ -1,5 +1,5 @@
-//! Everything that test modules share. It contains no tests and refers only to `crate::support`, so that other test
-//! targets can include it.
+//! Everything that test modules share. It contains no tests and refers only to `crate::support`, so
+//! that other test targets can include it.
 
 pub mod access;
 pub mod api;

@@ -227,8 +227,8 @@ impl Campaign {
     }
 }
 
-/// Seconds of the processor for a fixed piece of work like the simulator's: small allocations in an ordered map. The same
-/// machine is twice as fast on some days.
+/// Seconds of the processor for a fixed piece of work like the simulator's: small allocations in an
+/// ordered map. The same machine is twice as fast on some days.
 pub fn yardstick() -> f64 {
     let mut map = BTreeMap::new();
     let began = processor_time();
@@ -406,7 +406,8 @@ pub const QUEUE_MUTANTS: [Mutant; 4] = [
     Mutant::PutRenewsTheLease,
 ];
 
-/// Those that only a world with strong keys and sinks can catch, each with the promise that it breaks.
+/// Those that only a world with strong keys and sinks can catch, each with the promise that it
+/// breaks.
 pub const OUTBOX_MUTANTS: [(Mutant, Promise); 5] = [
     (Mutant::VersionFromTheBallot, Promise::Delivered),
     (Mutant::LogWhatIsOnlyAccepted, Promise::Chosen),

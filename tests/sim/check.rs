@@ -1,10 +1,13 @@
-//! The reference: what clients were told, and what that rules out. It knows nothing of owners, quorums or layouts; only
-//! which operation became which dots, which of them a writer had seen, and the order of answers and questions.
+//! The reference: what clients were told, and what that rules out. It knows nothing of owners,
+//! quorums or layouts; only which operation became which dots, which of them a writer had seen, and
+//! the order of answers and questions.
 //!
 //! Held for every read and for the end of every run:
 //! - a read that begins after an answer includes what was answered, a write as well as a read;
-//! - what a read's context covers and its values leave out was replaced by somebody who had seen it;
-//! - what was gone before a read began is not in it: deleted data does not come back, no operation takes effect twice;
+//! - what a read's context covers and its values leave out was replaced by somebody who had seen
+//!   it;
+//! - what was gone before a read began is not in it: deleted data does not come back, no operation
+//!   takes effect twice;
 //! - what was answered with `failed` is nowhere;
 //! - a dot is one operation's for ever;
 //! - in an `lww` bucket nothing that was acked before another write began wins over it;
@@ -101,11 +104,13 @@ struct Key {
     floor: Context,
     /// What lay in tombstones that went: nobody tells of it any more.
     purged: Context,
-    /// Of each of these a read has to include one: acked operations that became several dots, of which one may be kept.
+    /// Of each of these a read has to include one: acked operations that became several dots, of
+    /// which one may be kept.
     one_of: Vec<Vec<Dot>>,
     /// Acked values in an `lww` bucket, and when.
     values: Vec<(Us, OpId)>,
-    /// Writes that nobody who had seen them has replaced, so that they must be among a read's values.
+    /// Writes that nobody who had seen them has replaced, so that they must be among a read's
+    /// values.
     stay: BTreeSet<OpId>,
 }
 
@@ -122,7 +127,8 @@ pub struct Began {
 #[derive(Debug)]
 pub struct Reference {
     keys: Vec<Key>,
-    /// How long owners remember operations: as long their copies are one write, and what replaces one replaces all.
+    /// How long owners remember operations: as long their copies are one write, and what replaces
+    /// one replaces all.
     memory: Us,
     /// Answers checked so far.
     pub checked: u64,
@@ -239,7 +245,8 @@ impl Reference {
         Ok(())
     }
 
-    /// A client is told `ok`: from now on the write is in every read, and what it replaced is in none.
+    /// A client is told `ok`: from now on the write is in every read, and what it replaced is in
+    /// none.
     pub fn write_acked(&mut self, at: Us, index_key: usize, op: OpId) -> Result<(), Violation> {
         self.checked += 1;
         let key = &mut self.keys[index_key];
@@ -425,7 +432,8 @@ impl Reference {
                     format!("a read found {op:?}, which was answered `failed`"),
                 ));
             }
-            // A read that saw one copy of a write lose to a concurrent write may be followed by one that sees another win.
+            // A read that saw one copy of a write lose to a concurrent write may be followed by one
+            // that sees another win.
             let gone = match (key.kind, write.dots.len()) {
                 (Kind::Lww, 2..) => write.overwritten.filter(|_| !self.has_several_wrong_clocks),
                 _ => write.gone,
@@ -474,8 +482,8 @@ impl Reference {
 }
 
 impl Key {
-    /// In an `lww` bucket something wins: after an acked value a read finds a value of then or later, or a deletion that
-    /// was not acked before the value's write began.
+    /// In an `lww` bucket something wins: after an acked value a read finds a value of then or
+    /// later, or a deletion that was not acked before the value's write began.
     fn has_a_value(&self, began: &Began, found: &Object) -> Result<(), Violation> {
         let acked = self
             .values

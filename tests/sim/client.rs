@@ -1,4 +1,5 @@
-//! Devices: each does one thing at a time, remembers what it read, and asks another node where one does not answer.
+//! Devices: each does one thing at a time, remembers what it read, and asks another node where one
+//! does not answer.
 
 use std::ops::Range;
 

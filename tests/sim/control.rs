@@ -1,5 +1,5 @@
-//! One ordered log of changes, which every node learns sooner or later: it stands in for the consensus library. A node
-//! knows a prefix of it.
+//! One ordered log of changes, which every node learns sooner or later: it stands in for the
+//! consensus library. A node knows a prefix of it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -110,7 +110,8 @@ thread_local! {
     static FIRST_PLANS: RefCell<Vec<(Vec<NodeId>, Plan)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The first plan of every world is one of few, and takes as long to make as half of a world to run.
+/// The first plan of every world is one of few, and takes as long to make as half of a world to
+/// run.
 fn first_plan(machines: &[NodeId], make: impl FnOnce() -> Plan) -> Plan {
     FIRST_PLANS.with_borrow_mut(|plans| {
         if let Some((_, plan)) = plans.iter().find(|(known, _)| known == machines) {

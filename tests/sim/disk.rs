@@ -1,5 +1,6 @@
-//! The twin of journal and index: records become durable in groups, in order, some time after they were submitted; a
-//! crash loses every group that was not synced, or has just written the last one unseen.
+//! The twin of journal and index: records become durable in groups, in order, some time after they
+//! were submitted; a crash loses every group that was not synced, or has just written the last one
+//! unseen.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -145,7 +146,8 @@ impl Disk {
         self.newest.objects[key] = None;
     }
 
-    /// The process dies. The group under way may have reached the disk all the same. Returns how many records are lost.
+    /// The process dies. The group under way may have reached the disk all the same. Returns how
+    /// many records are lost.
     pub fn crash(&mut self, last_group_written: bool) -> u64 {
         if last_group_written {
             self.end();

@@ -1,6 +1,7 @@
-//! One strong key under a network that is far worse than that of a whole world: a quarter of the messages may be lost, and
-//! many are overtaken by dozens of later ones. It has the shipped cores, but a purge's agreement and a refill are one step
-//! each. A run takes about a millisecond, so it finds what needs several coincidences.
+//! One strong key under a network that is far worse than that of a whole world: a quarter of the
+//! messages may be lost, and many are overtaken by dozens of later ones. It has the shipped cores,
+//! but a purge's agreement and a refill are one step each. A run takes about a millisecond, so it
+//! finds what needs several coincidences.
 
 pub mod schedules;
 
@@ -82,7 +83,8 @@ struct Owner {
     /// Of the present proposal.
     basis: Basis,
     proposed: Held,
-    /// With its cell, as a node without a replica keeps it. Such a node cannot see that the cell is stale.
+    /// With its cell, as a node without a replica keeps it. Such a node cannot see that the cell is
+    /// stale.
     promise: Option<(Promise, Held)>,
 }
 

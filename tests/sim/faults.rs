@@ -1,5 +1,5 @@
-//! What goes wrong in a run, and when. Which faults a run has is drawn from its seed; each of them has to hit, or the run
-//! has shown nothing and is rejected.
+//! What goes wrong in a run, and when. Which faults a run has is drawn from its seed; each of them
+//! has to hit, or the run has shown nothing and is rejected.
 
 use crate::net::{Counts, Weather};
 use crate::queue::Us;
@@ -34,7 +34,8 @@ pub enum Fault {
     Numbers,
     /// A node's copy of the control state stands still.
     OldView,
-    /// What a node holds of a partition is gone when its process comes back, and nothing on its disk tells.
+    /// What a node holds of a partition is gone when its process comes back, and nothing on its
+    /// disk tells.
     Vanish,
     /// A disk is wiped, with writes that it has acked.
     LostDisk,
@@ -71,7 +72,8 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// With lost disks. A key that vanishes unnoticed would break the promises of an owner, which Paxos does not survive.
+    /// With lost disks. A key that vanishes unnoticed would break the promises of an owner, which
+    /// Paxos does not survive.
     pub fn draw_for_strong_keys(rng: &mut Rng) -> Self {
         let mut faults = Self::draw(rng);
         faults.enabled.retain(|fault| *fault != Fault::Vanish);
@@ -81,7 +83,8 @@ impl Faults {
         faults
     }
 
-    /// For a world with sinks. Other numbers may allow a write on one disk, which no log can protect.
+    /// For a world with sinks. Other numbers may allow a write on one disk, which no log can
+    /// protect.
     pub fn draw_for_sinks(rng: &mut Rng) -> Self {
         let mut faults = Self::draw(rng);
         faults

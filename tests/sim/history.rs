@@ -1,4 +1,5 @@
-//! What the devices of a world with strong keys saw, and the search for an order that explains it (Wing and Gong 1993).
+//! What the devices of a world with strong keys saw, and the search for an order that explains it
+//! (Wing and Gong 1993).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,8 @@ use ringfort_proto::kv::causal::Dot;
 /// A value is named by the operation that wrote it. None: the key is absent.
 pub type Value = Option<OpId>;
 
-/// A request that needs the key to be `expects`, if that is given, and leaves it as `writes`, if that is.
+/// A request that needs the key to be `expects`, if that is given, and leaves it as `writes`, if
+/// that is.
 #[derive(Debug, Clone, Copy)]
 pub struct Step {
     pub began: Us,

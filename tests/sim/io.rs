@@ -1,4 +1,5 @@
-//! What the parts of a world share: the queue, the links, chance, the log, the reference and the trace.
+//! What the parts of a world share: the queue, the links, chance, the log, the reference and the
+//! trace.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -129,7 +130,8 @@ pub struct Io {
     pub purged_before_poll: u64,
     /// Reads that found a tombstone while it was purged, after all faults had ended.
     pub read_while_purged: u64,
-    /// Whether devices delete much, leave keys alone for a while, and operations are not remembered for long: tombstones go.
+    /// Whether devices delete much, leave keys alone for a while, and operations are not remembered
+    /// for long: tombstones go.
     pub tombstones: bool,
     /// Whether every node watches every bucket for a caching program.
     pub is_watched: bool,
@@ -208,7 +210,8 @@ impl Io {
         }
     }
 
-    /// A place of the change log, beside this one. The bucket of the log has the same numbers as that of the key.
+    /// A place of the change log, beside this one. The bucket of the log has the same numbers as
+    /// that of the key.
     pub fn new_place(&mut self, beside: KeyId) -> KeyId {
         let beside = usize::from(beside);
         let buckets = self.log.last().buckets.len() / 2;
@@ -249,8 +252,9 @@ impl Io {
         match self.net.send(&mut self.rng, from, to) {
             Fate::Lost => {}
             Fate::Arrives(delay, again) => {
-                // A forward has effects of its own each time: the lanes bring a question once, and nothing else makes it
-                // harmless where the first copy was refused. All other questions may come twice.
+                // A forward has effects of its own each time: the lanes bring a question once, and
+                // nothing else makes it harmless where the first copy was refused. All other
+                // questions may come twice.
                 let once = matches!(
                     &word,
                     Word::Ask {

@@ -1,7 +1,9 @@
-//! A whole cluster in one thread under one seed: the shipped cores over twins of the network, the journal and the index,
-//! under every fault that the house is built for, against a reference that knows only what clients were told.
+//! A whole cluster in one thread under one seed: the shipped cores over twins of the network, the
+//! journal and the index, under every fault that the house is built for, against a reference that
+//! knows only what clients were told.
 //!
-//! The same seed gives the same run. A run in which a fault of its plan never hit has shown nothing and is rejected.
+//! The same seed gives the same run. A run in which a fault of its plan never hit has shown nothing
+//! and is rejected.
 
 mod campaign;
 mod check;

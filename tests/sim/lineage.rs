@@ -1,5 +1,5 @@
-//! Every proposal of a world with the one that it builds on. That shows which versions are chosen, also those that no
-//! device heard of, and lets a model follow each queue step by step.
+//! Every proposal of a world with the one that it builds on. That shows which versions are chosen,
+//! also those that no device heard of, and lets a model follow each queue step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 

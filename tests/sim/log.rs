@@ -1,4 +1,5 @@
-//! The change log as a world sees it: which places hold entries and progress, and the receivers of its sinks.
+//! The change log as a world sees it: which places hold entries and progress, and the receivers of
+//! its sinks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,13 +61,15 @@ pub struct ChangeLog {
     /// The keys below this one have outboxes.
     pub strong_keys: KeyId,
     pub acked_versions: Vec<(KeyId, Stamp, Dot)>,
-    /// How long an owner waits before it finishes an outbox, and how many versions owners have logged so.
+    /// How long an owner waits before it finishes an outbox, and how many versions owners have
+    /// logged so.
     pub leftover_ms: u64,
     pub leftovers: u64,
 }
 
 impl ChangeLog {
-    /// A batch reaches a receiver. While things go wrong, it may store the batch and still not answer.
+    /// A batch reaches a receiver. While things go wrong, it may store the batch and still not
+    /// answer.
     pub fn post(&mut self, rng: &mut Rng, now: Us, sink: SinkId, batch: &[KeyId]) -> Answer {
         let receiver = self.receivers.entry(sink).or_default();
         let entries = batch.iter().map(|key| &self.entries[key]);

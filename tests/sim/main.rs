@@ -1,8 +1,11 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --queues |  --duels | --sites] [--trace]`:
-//! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
-//! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
-//! `--maps` has records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
-//! `--strong --sinks` together have outboxes; `--late-copies` cuts nodes off just after they have applied a write.
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault
+//! NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --queues |
+//! --duels | --sites] [--trace]`: one seed to look at, or many; `--calm` has no fault and many
+//! devices; `--watched` adds a caching program to each node; `--sinks` adds a change log and lost
+//! disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`; `--maps` has
+//! records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
+//! `--strong --sinks` together have outboxes; `--late-copies` cuts nodes off just after they have
+//! applied a write.
 
 use std::process::ExitCode;
 

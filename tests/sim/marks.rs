@@ -1,5 +1,6 @@
-//! The twin of `store::marks`: what a node has to remember of its part in the ring is a file of its own. It becomes durable
-//! when its own sync ends, before or after what the journal was handed earlier: neither says anything of the other.
+//! The twin of `store::marks`: what a node has to remember of its part in the ring is a file of its
+//! own. It becomes durable when its own sync ends, before or after what the journal was handed
+//! earlier: neither says anything of the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The links between machines: each direction has its own delay, loss and state. What is lost is lost for good; the
-//! layers above have timers.
+//! The links between machines: each direction has its own delay, loss and state. What is lost is
+//! lost for good; the layers above have timers.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! A node of this world: the shipped cores over the twins of journal, index and peers' lanes. What stands here is what the
-//! drivers of floor `node` do: carry messages and effects between cores, and wait for the disk.
+//! A node of this world: the shipped cores over the twins of journal, index and peers' lanes. What
+//! stands here is what the drivers of floor `node` do: carry messages and effects between cores,
+//! and wait for the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -262,8 +263,8 @@ impl Node {
         self.adopt(io);
     }
 
-    /// From now on dots are minted by another actor: an actor knows all that it ever wrote to a key, and this node does
-    /// not any more.
+    /// From now on dots are minted by another actor: an actor knows all that it ever wrote to a
+    /// key, and this node does not any more.
     fn begin_incarnation(&mut self) {
         let next = self.actor.incarnation.0 + 1;
         self.actor.incarnation = Incarnation(if Mutant::ReuseAnIncarnation.is_on() {
@@ -307,9 +308,11 @@ impl Node {
         (1_000_000_000 + io.now_ms()).saturating_add_signed(self.clock_ms)
     }
 
-    /// The time that orders versions. A node knows the others' clocks, which run on while it is cut off.
+    /// The time that orders versions. A node knows the others' clocks, which run on while it is cut
+    /// off.
     fn stamp_ms(&self, io: &Io) -> u64 {
-        // These runs stand for nodes that disagree on the time, where a write can meet the higher stamp of an earlier one.
+        // These runs stand for nodes that disagree on the time, where a write can meet the higher
+        // stamp of an earlier one.
         if io.reference.has_several_wrong_clocks {
             return self.wall_ms(io);
         }
@@ -323,7 +326,8 @@ impl Node {
         ClusterTime::stamp_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
     }
 
-    /// A clock that never jumps while the process lives: the wall clock at its start, and the time since.
+    /// A clock that never jumps while the process lives: the wall clock at its start, and the time
+    /// since.
     pub fn steady_ms(&self, io: &Io) -> u64 {
         self.steady_at_start_ms + (io.now_ms() - self.started_ms)
     }
@@ -700,7 +704,8 @@ impl Node {
         }
     }
 
-    /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
+    /// The nodes of a list in the order in which they should be asked: this one first, those that
+    /// were silent last.
     fn nearest(&self, io: &Io, mut owners: Vec<NodeId>) -> Vec<NodeId> {
         let silent = |node: &NodeId| {
             self.silent_until

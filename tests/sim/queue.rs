@@ -1,4 +1,5 @@
-//! What happens next: events in the order of their times, and of their making where the times are equal.
+//! What happens next: events in the order of their times, and of their making where the times are
+//! equal.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,4 +1,5 @@
-//! One group of a queue as the manual describes it, without replicas or rows. It says what each step must answer.
+//! One group of a queue as the manual describes it, without replicas or rows. It says what each
+//! step must answer.
 
 use crate::check::{Promise, Violation};
 use ringfort_proto::queue::id::Tag;
@@ -23,7 +24,8 @@ struct Job {
     backoff_ms: u64,
     used: u32,
     phase: Phase,
-    /// When its delay, lease or back-off began, from when that counts by the present clock, and its length.
+    /// When its delay, lease or back-off began, from when that counts by the present clock, and its
+    /// length.
     pause: (u64, u64, u64),
 }
 

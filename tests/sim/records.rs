@@ -1,8 +1,8 @@
-//! The reference for records. It knows which operations took effect and what their owner had seen, and nothing of items or
-//! merges. From that it says what a record must show:
+//! The reference for records. It knows which operations took effect and what their owner had seen,
+//! and nothing of items or merges. From that it says what a record must show:
 //! - an operation counts unless a removal that had seen it is in the record too;
-//! - an operation counts once. Two owners apply it only if its device repeated it after an unknown outcome, or its owner
-//!   could not read first.
+//! - an operation counts once. Two owners apply it only if its device repeated it after an unknown
+//!   outcome, or its owner could not read first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,7 +71,8 @@ pub struct Records {
     keys: BTreeMap<usize, Key>,
     applied: BTreeSet<OpId>,
     pub may_repeat: BTreeSet<OpId>,
-    /// Writes that counted beside a removal which had not seen them, in the reads that were checked.
+    /// Writes that counted beside a removal which had not seen them, in the reads that were
+    /// checked.
     pub outlived_a_removal: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The one source of chance in a run: everything that varies is drawn from here, in an order that the seed fixes.
+//! The one source of chance in a run: everything that varies is drawn from here, in an order that
+//! the seed fixes.
 
 /// xoshiro256** by Blackman and Vigna, seeded by splitmix64 (both public domain).
 pub struct Rng([u64; 4]);

@@ -1,6 +1,7 @@
-//! Two sites whose operators link, unlink and recreate buckets, over a line that is cut and that loses, repeats and reorders
-//! parcels. It has the shipped control state, objects, merges, floors and rules of a link. Inside a site a write and a purge are
-//! one step each; the other worlds test those. `model` says what each key must hold.
+//! Two sites whose operators link, unlink and recreate buckets, over a line that is cut and that
+//! loses, repeats and reorders parcels. It has the shipped control state, objects, merges, floors
+//! and rules of a link. Inside a site a write and a purge are one step each; the other worlds test
+//! those. `model` says what each key must hold.
 
 mod model;
 mod site;
@@ -64,7 +65,8 @@ struct World<'c> {
     in_flight: Vec<(usize, Message)>,
     /// For the messages to each site. A line may fail in one direction only.
     is_cut: [bool; 2],
-    /// A bucket that each site cannot read now. Its changes wait, and those of other buckets pass them.
+    /// A bucket that each site cannot read now. Its changes wait, and those of other buckets pass
+    /// them.
     unreadable: [Option<&'static str>; 2],
     is_linked: bool,
     /// The receiver's floors, as each sender last heard them.
@@ -347,7 +349,8 @@ impl World<'_> {
                 .sites
                 .each_ref()
                 .map(|site| site.contents(bucket, self.now_ms));
-            // After a purge the result of a merge depends on what each site has forgotten. The manual warns of that.
+            // After a purge the result of a merge depends on what each site has forgotten. The
+            // manual warns of that.
             let is_exact = self.sites.iter().all(|site| !site.has_forgotten(bucket));
             let either = self.rng.below(2) as usize;
             let removed_at = match first_link::obstacle(here, there) {

@@ -1,7 +1,8 @@
-//! Tasks on three nodes in one thread: the shipped scheduler and state under kills, pauses, splits, elections and wrong clocks.
+//! Tasks on three nodes in one thread: the shipped scheduler and state under kills, pauses, splits,
+//! elections and wrong clocks.
 //!
-//! The control group is a model that is worse than the real one: a leader may be replaced at any moment without learning of it,
-//! and its commands may still commit many seconds later.
+//! The control group is a model that is worse than the real one: a leader may be replaced at any
+//! moment without learning of it, and its commands may still commit many seconds later.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -501,7 +502,8 @@ impl World {
         Ok(())
     }
 
-    /// Ticks are decided in rising order. Only a rewind goes back, and only when most clocks went back.
+    /// Ticks are decided in rising order. Only a rewind goes back, and only when most clocks went
+    /// back.
     fn check_order(&mut self, command: TaskCommand) -> Result<(), String> {
         let TaskCommand::Change { name, change } = command else {
             return Ok(());
@@ -543,7 +545,8 @@ impl World {
         }
     }
 
-    /// The rows of a task, with its open run, cover all ticks from the first to the present: each once, unless it was rewound.
+    /// The rows of a task, with its open run, cover all ticks from the first to the present: each
+    /// once, unless it was rewound.
     fn check_ledgers(&mut self) -> Result<(), String> {
         let log = Rc::clone(&self.log);
         for (mut rows, name) in std::mem::take(&mut self.ledgers).into_iter().zip(NAMES) {

@@ -1,5 +1,5 @@
-//! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
-//! caught. `RINGFORT_SEEDS` sets how many seeds are run.
+//! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with
+//! one rule broken is caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
 use ringfort_base::id::OpId;
 use ringfort_sim::duel::schedules;
@@ -35,8 +35,8 @@ fn no_seed_breaks_a_promise() {
     );
 }
 
-/// Runs a seed that was chosen for a rare situation. Any change to the simulator or the cores may take the situation out
-/// of it; then the failure names a seed that has it.
+/// Runs a seed that was chosen for a rare situation. Any change to the simulator or the cores may
+/// take the situation out of it; then the failure names a seed that has it.
 fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
     let run = |seed| {
         run(&Plan {
@@ -108,7 +108,8 @@ fn a_late_copy_of_a_write_replaces_no_later_write() {
 
 #[test]
 fn every_mutant_is_caught() {
-    // By what devices see of it, not by the bookkeeping alone: only the named promise counts as broken.
+    // By what devices see of it, not by the bookkeeping alone: only the named promise counts as
+    // broken.
     let broken = |mutant| match mutant {
         Mutant::MergeDropsASibling => Promise::Kept,
         Mutant::LwwAcksALoser
@@ -253,7 +254,8 @@ fn the_same_seed_is_the_same_run() {
 
 #[test]
 fn a_run_whose_fault_never_hits_is_known_for_it() {
-    // With one fault after another, each hits in some seed; and a run without any is rejected by none.
+    // With one fault after another, each hits in some seed; and a run without any is rejected by
+    // none.
     let calm = run(&Plan {
         seed: 1,
         faults: Some(vec![]),
@@ -376,7 +378,8 @@ fn every_acknowledged_change_reaches_each_sink() {
 #[test]
 fn every_mutant_of_the_change_log_is_caught() {
     for mutant in LOG_MUTANTS {
-        // Some need a disk that is lost at the right moment, so the search begins where it succeeded last.
+        // Some need a disk that is lost at the right moment, so the search begins where it
+        // succeeded last.
         let (seed, promise) = match mutant {
             Mutant::SkipTheEntryOfAnOvertakenWrite => (13, Promise::Delivered),
             Mutant::CopyInTheOldEpoch => (5, Promise::Delivered),
@@ -699,7 +702,8 @@ fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
 #[test]
 fn every_mutant_of_outboxes_is_caught() {
     for (mutant, promise) in OUTBOX_MUTANTS {
-        // This one needs a write that stalls while the sink is created, so the search begins where it succeeded last.
+        // This one needs a write that stalls while the sink is created, so the search begins where
+        // it succeeded last.
         let seed = if mutant == Mutant::CopyWithoutSettling {
             4871
         } else {
@@ -747,7 +751,8 @@ fn a_stale_read_is_a_flaw_and_a_late_unknown_write_is_none() {
     );
 }
 
-/// The first run ends with a slow disk. In the second, a member loses its disk between the two steps of a purge.
+/// The first run ends with a slow disk. In the second, a member loses its disk between the two
+/// steps of a purge.
 #[test]
 fn tombstones_are_purged_soon_after_the_last_fault() {
     for seed in [11_984, 20_508] {

@@ -1,5 +1,6 @@
-//! What travels: questions and answers between nodes, and between devices and nodes. As in the product each question
-//! carries the partition's epoch and how far its sender's copy of the control state has come.
+//! What travels: questions and answers between nodes, and between devices and nodes. As in the
+//! product each question carries the partition's epoch and how far its sender's copy of the control
+//! state has come.
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Some of the devices that have read nothing want to replace whatever is there; the others leave it beside their value.
+    /// Some of the devices that have read nothing want to replace whatever is there; the others
+    /// leave it beside their value.
     pub fn replaces_all(&self) -> bool {
         self.basis.is_none() && self.op.0.is_multiple_of(4)
     }
@@ -62,7 +64,8 @@ pub enum Ask {
     PageOfLeaves(PartitionId, Leaves, Option<KeyId>),
     /// The fingerprints of what is newest at these places.
     DigestsOf(PartitionId, Vec<KeyId>),
-    /// Which of these tombstones may go? Raise your floor to this, and refuse where it is as high already.
+    /// Which of these tombstones may go? Raise your floor to this, and refuse where it is as high
+    /// already.
     Tombstones(PartitionId, u64, Vec<(KeyId, u64)>),
     /// All members have raised their floors: remove these, where they are unchanged.
     Purge(PartitionId, u64, Vec<(KeyId, u64)>),
@@ -152,7 +155,8 @@ pub enum Word {
         view: usize,
         /// Its steady clock.
         steady_ms: u64,
-        /// The partition's floor when it read what it sends; of one that asks for objects, its floor now.
+        /// The partition's floor when it read what it sends; of one that asks for objects, its
+        /// floor now.
         floor: u64,
         /// What.
         ask: Ask,

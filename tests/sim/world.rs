@@ -38,7 +38,8 @@ const LOG_PLACES: usize = 2000;
 const CLIENTS: usize = 5;
 /// The mean time between two operations of one device: ten a second.
 const PAUSE: Us = 100_000;
-/// Devices of a run without a fault, and their pause: many write two keys through all nodes at the same time.
+/// Devices of a run without a fault, and their pause: many write two keys through all nodes at the
+/// same time.
 const CROWD: (usize, Us) = (16, PAUSE);
 /// Keys of each bucket.
 const KEYS: usize = 4;
@@ -48,7 +49,8 @@ pub const LAST_READS: Us = 6_000_000;
 /// What a run is made from.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
-    /// Cuts nodes off just after they have applied an `lww` write that another owner will apply too.
+    /// Cuts nodes off just after they have applied an `lww` write that another owner will apply
+    /// too.
     pub late_copies: bool,
     /// Everything that varies.
     pub seed: u64,
@@ -62,7 +64,8 @@ pub struct Plan {
     pub looks_for: Option<Promise>,
     /// Whether every node runs a caching program.
     pub watched: bool,
-    /// Whether the buckets have sinks. Such a world also loses disks, and purges only the tombstones of strong keys.
+    /// Whether the buckets have sinks. Such a world also loses disks, and purges only the
+    /// tombstones of strong keys.
     pub sinks: bool,
     /// Whether the buckets are strong. Such a world also loses disks.
     pub strong: bool,
@@ -134,8 +137,8 @@ pub struct World {
     /// Of the last reads, those that are answered.
     last_reads: Vec<bool>,
     calm: bool,
-    /// The last fault, or a later read that met a purge. Its repair gives the tombstone back to some owners, and they have to
-    /// compare and purge once more.
+    /// The last fault, or a later read that met a purge. Its repair gives the tombstone back to
+    /// some owners, and they have to compare and purge once more.
     disturbed_at: Us,
     ended: bool,
     acked: u64,
@@ -580,7 +583,8 @@ impl World {
     }
 }
 
-/// So many keys of each bucket, with their partitions. A bucket uses few partitions, so that their keys meet.
+/// So many keys of each bucket, with their partitions. A bucket uses few partitions, so that their
+/// keys meet.
 fn keys(counts: &[usize]) -> (Vec<PartitionId>, Vec<usize>) {
     let mut partition_of = Vec::new();
     let mut bucket_of = Vec::new();

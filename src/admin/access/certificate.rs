@@ -1,6 +1,7 @@
-//! Chooses the server certificate: the customer's if files are configured, else the node's own. The cluster's authority
-//! issues the node's own for all its names and addresses, and again before expiry or when those change. A certificate
-//! must parse and match its key. It must also be valid now, except where a function says otherwise.
+//! Chooses the server certificate: the customer's if files are configured, else the node's own. The
+//! cluster's authority issues the node's own for all its names and addresses, and again before
+//! expiry or when those change. A certificate must parse and match its key. It must also be valid
+//! now, except where a function says otherwise.
 
 pub mod uploaded;
 
@@ -32,8 +33,8 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
 
-/// Limit on the names and addresses in a certificate. A container host has dozens, and every handshake carries them
-/// all.
+/// Limit on the names and addresses in a certificate. A container host has dozens, and every
+/// handshake carries them all.
 const SERVER_NAMES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateOptions {
@@ -90,7 +91,8 @@ impl Certificates {
         }
     }
 
-    /// The certificate to serve. Reissues the node's own if its names changed or it expires soon. Blocks.
+    /// The certificate to serve. Reissues the node's own if its names changed or it expires soon.
+    /// Blocks.
     pub fn choose(
         &self,
         wanted: &CertificateOptions,
@@ -159,8 +161,8 @@ impl Certificates {
         names
     }
 
-    /// The last issued certificate, if it is from this authority and valid now. Its names may be outdated, so it is a
-    /// fallback for when no new one can be issued.
+    /// The last issued certificate, if it is from this authority and valid now. Its names may be
+    /// outdated, so it is a fallback for when no new one can be issued.
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
         self.issued(&pem, WallTime::now().as_millis())
@@ -188,8 +190,9 @@ impl Certificates {
     }
 }
 
-/// The certificate for a node that is not running: the customer's, else the last issued one, even if that has expired.
-/// For someone who must inspect a failing node, a browser warning is better than no access.
+/// The certificate for a node that is not running: the customer's, else the last issued one, even
+/// if that has expired. For someone who must inspect a failing node, a browser warning is better
+/// than no access.
 pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
     let given = files.and_then(|files| {
         customers(files)
@@ -234,8 +237,8 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     Ok(shown)
 }
 
-/// Like [`customers`], but ignores the dates. A machine must still serve after a restart with an expired certificate or
-/// a wrong clock.
+/// Like [`customers`], but ignores the dates. A machine must still serve after a restart with an
+/// expired certificate or a wrong clock.
 pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;

@@ -1,4 +1,5 @@
-//! Deletes the authority's key when this node has left its cluster or was removed, and remembers that over restarts.
+//! Deletes the authority's key when this node has left its cluster or was removed, and remembers
+//! that over restarts.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -13,11 +14,12 @@ use ringfort_store::identity::removed;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node that was recovered by mistake tells the healthy majority that it is removed. So a peer's claim destroys the
-/// key only after this long without a control group.
+/// A node that was recovered by mistake tells the healthy majority that it is removed. So a peer's
+/// claim destroys the key only after this long without a control group.
 const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with a leader can outlast a real removal by a moment. Contact this long after a peer's claim refutes it.
+/// Contact with a leader can outlast a real removal by a moment. Contact this long after a peer's
+/// claim refutes it.
 const REFUTED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.

@@ -1,5 +1,6 @@
-//! Keeps the page that answers a form of the console, such as a new token's secret, until the browser has followed the
-//! redirect to it. A load balancer may send that request to another node, which fetches the page from this one.
+//! Keeps the page that answers a form of the console, such as a new token's secret, until the
+//! browser has followed the redirect to it. A load balancer may send that request to another node,
+//! which fetches the page from this one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use ringfort_runtime::error::NodeError;
 /// A browser follows a redirect at once, and a result may hold a secret.
 const LIFETIME: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
-/// A response that comes later is lost with its page, so this is longer than for other answers from memory.
+/// A response that comes later is lost with its page, so this is longer than for other answers from
+/// memory.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct FormResults {
@@ -62,7 +64,8 @@ impl FormResults {
         Ok(id)
     }
 
-    /// Removes a result from the node that has it. `None` if it has been taken, has expired or is another user's.
+    /// Removes a result from the node that has it. `None` if it has been taken, has expired or is
+    /// another user's.
     pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, String> {
         let Some(holder) = id
             .split('-')

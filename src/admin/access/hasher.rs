@@ -1,4 +1,5 @@
-//! Hashes and verifies passwords with argon2id. It limits concurrent hashing to protect memory and processor.
+//! Hashes and verifies passwords with argon2id. It limits concurrent hashing to protect memory and
+//! processor.
 
 use std::sync::Arc;
 
@@ -12,11 +13,12 @@ use ringfort_runtime::worker;
 
 /// Concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
 const PASSWORD_HASHES_MAX: usize = 2;
-/// Queued hashes: about a second of work. Further requests get 503. It exceeds the free attempts of an address, so that
-/// one address cannot fill the queue.
+/// Queued hashes: about a second of work. Further requests get 503. It exceeds the free attempts of
+/// an address, so that one address cannot fill the queue.
 const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
-/// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a known one.
+/// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a
+/// known one.
 const NOBODYS: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 pub struct Hasher {

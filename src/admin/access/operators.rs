@@ -1,5 +1,5 @@
-//! Copies the operators to `identity/operators` for the rescue console, at the start and after each change. An operator
-//! is a user who has a password and may observe the node.
+//! Copies the operators to `identity/operators` for the rescue console, at the start and after each
+//! change. An operator is a user who has a password and may observe the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,8 @@ impl IdentityFiles {
         }
     }
 
-    /// Keeps `identity/` in step with the control state until the node stops: the operators, and the node's own removal.
+    /// Keeps `identity/` in step with the control state until the node stops: the operators, and
+    /// the node's own removal.
     pub async fn run(self: Arc<Self>) {
         tokio::join!(self.copy_operators(), departure::watch(self.clone()));
     }

@@ -1,6 +1,7 @@
-//! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so that they cannot
-//! fill the disk. Alarms are based on the fraction of requests rejected in the last minute, on the number of tokens
-//! refused in that minute, and on the [`table`] of refusals by code, token and bucket.
+//! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so
+//! that they cannot fill the disk. Alarms are based on the fraction of requests rejected in the
+//! last minute, on the number of tokens refused in that minute, and on the [`table`] of refusals by
+//! code, token and bucket.
 
 pub mod table;
 
@@ -23,8 +24,8 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 
-/// The most refusals of one kind that are logged per [`LOG_LIMIT_WINDOW`]. The next logged line reports how many were
-/// suppressed.
+/// The most refusals of one kind that are logged per [`LOG_LIMIT_WINDOW`]. The next logged line
+/// reports how many were suppressed.
 const LOG_LINES_PER_WINDOW_MAX: u32 = 10;
 const LOG_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 
@@ -32,8 +33,8 @@ const LOG_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct LogLimiter(Mutex<RecentRefusals>);
 
-/// This node's record of refused requests. Each kind of refusal has its own log limit, so that a flood of one kind does
-/// not hide the others.
+/// This node's record of refused requests. Each kind of refusal has its own log limit, so that a
+/// flood of one kind does not hide the others.
 pub struct Refusals {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -84,8 +85,8 @@ impl Refusals {
         self.tokens.lock().many(SteadyTime::now().as_millis())
     }
 
-    /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed TLS handshake, is
-    /// also added to the table here.
+    /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed
+    /// TLS handshake, is also added to the table here.
     pub fn record_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
             let group = Group {

@@ -1,6 +1,7 @@
 //! Signs users in with a password, the claim code of a first run, or a one-time link.
-//! [`ringfort_proto::access::throttle`] slows down guessing. An unknown name takes as long as a known one. No lockout is
-//! total: another address still works, and the node's own machine always does.
+//! [`ringfort_proto::access::throttle`] slows down guessing. An unknown name takes as long as a
+//! known one. No lockout is total: another address still works, and the node's own machine always
+//! does.
 
 use std::net::IpAddr;
 
@@ -68,8 +69,8 @@ impl Access {
             .await
     }
 
-    /// Creates the first user, an admin, with this run's claim code, and signs it in. Only one of several concurrent
-    /// attempts succeeds.
+    /// Creates the first user, an admin, with this run's claim code, and signs it in. Only one of
+    /// several concurrent attempts succeeds.
     pub async fn claim(
         &self,
         code: &str,
@@ -120,8 +121,8 @@ impl Access {
         .await
     }
 
-    /// Changes the password of a signed-in user. A wrong `current` counts as a failed sign-in. Ends all the user's
-    /// sessions and sign-in links, and starts a new session.
+    /// Changes the password of a signed-in user. A wrong `current` counts as a failed sign-in. Ends
+    /// all the user's sessions and sign-in links, and starts a new session.
     pub async fn change_own_password(
         &self,
         caller: &Caller,
@@ -213,7 +214,8 @@ impl Access {
                 .is_some_and(|scopes| need.met_by(scopes))
     }
 
-    /// Returns the user's hash if the password matches. A wrong password or an unknown name counts as a failure.
+    /// Returns the user's hash if the password matches. A wrong password or an unknown name counts
+    /// as a failure.
     async fn check_password(
         &self,
         name: &str,
@@ -222,7 +224,8 @@ impl Access {
     ) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let attempt = self.attempt(name, from)?;
-        // Overlong input cannot match. Replace it, so that it takes the time of a wrong password without being hashed.
+        // Overlong input cannot match. Replace it, so that it takes the time of a wrong password
+        // without being hashed.
         let possible =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if possible {
@@ -252,8 +255,8 @@ impl Access {
         }
     }
 
-    /// Starts a session. If `proved` is given, it must still be the user's password hash, which may have changed during
-    /// the slow check.
+    /// Starts a session. If `proved` is given, it must still be the user's password hash, which may
+    /// have changed during the slow check.
     async fn begin_session(
         &self,
         user: &str,

@@ -1,5 +1,6 @@
-//! Pins this node's key, and carries out the replacement of the cluster's authority. `proto::control::trust` has the rules, and
-//! `store::identity::replacement` the files. No node leads: each reads the control state, does the step and reports it.
+//! Pins this node's key, and carries out the replacement of the cluster's authority.
+//! `proto::control::trust` has the rules, and `store::identity::replacement` the files. No node
+//! leads: each reads the control state, does the step and reports it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -220,7 +221,8 @@ impl TrustService {
         }
     }
 
-    /// `done` is the step that this process has checked against its files, which may be from a snapshot.
+    /// `done` is the step that this process has checked against its files, which may be from a
+    /// snapshot.
     async fn follow(&self, done: &mut Option<([u8; 32], Step)>) -> Result<(), NodeError> {
         let node = self.identity.node;
         let state = self.control.state();
@@ -306,7 +308,8 @@ impl TrustService {
         found.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))
     }
 
-    /// Answers [`Question::NewAuthority`]. A state that has the replacement also has every removal before it.
+    /// Answers [`Question::NewAuthority`]. A state that has the replacement also has every removal
+    /// before it.
     pub async fn give(&self, to: NodeId, authority: [u8; 32]) -> DiagnosisResponse {
         let state = self.control.state();
         let is_open = state

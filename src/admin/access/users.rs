@@ -37,7 +37,8 @@ pub struct UserView {
 }
 
 impl Access {
-    /// Adds a user, or replaces its password and scopes and ends its sessions. Returns whether the user is new.
+    /// Adds a user, or replaces its password and scopes and ends its sessions. Returns whether the
+    /// user is new.
     pub async fn put_user(
         &self,
         caller: &Caller,
@@ -89,8 +90,8 @@ impl Access {
         Ok(())
     }
 
-    /// Changes a user's scopes and keeps its sessions. A missing user is added without a password, and signs in with
-    /// one-time links. Returns whether the user is new.
+    /// Changes a user's scopes and keeps its sessions. A missing user is added without a password,
+    /// and signs in with one-time links. Returns whether the user is new.
     pub async fn set_scopes(
         &self,
         caller: &Caller,

@@ -1,6 +1,6 @@
 //! Verifies and unpacks a release file: `ringfort-RELEASE-TARGET.tar.gz`, which contains
-//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that name, so a file cannot pass
-//! for another release. The name of the uploaded file does not matter.
+//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that name,
+//! so a file cannot pass for another release. The name of the uploaded file does not matter.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};
@@ -23,8 +23,8 @@ const TAR_NAME_FIELD_BYTES: usize = 100;
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 const NOT_A_RELEASE_MESSAGE: &str = "this file is no release of Ringfort";
 
-/// Removes gzip layers that were added in transit. The innermost layer stays, because it carries the signature. Returns
-/// only disk errors; [`unpack`] reports a bad file.
+/// Removes gzip layers that were added in transit. The innermost layer stays, because it carries
+/// the signature. Returns only disk errors; [`unpack`] reports a bad file.
 pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     let inner = upload.with_extension("inner");
     for _ in 1..LAYERS_MAX {
@@ -42,8 +42,8 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Renames `upload` to `ringfort-RELEASE-TARGET.tar.gz` in `directory`, verifies its signature, and extracts the
-/// executable beside it. Returns the release's version.
+/// Renames `upload` to `ringfort-RELEASE-TARGET.tar.gz` in `directory`, verifies its signature, and
+/// extracts the executable beside it. Returns the release's version.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
@@ -90,7 +90,8 @@ fn check_signature(path: &Path, file_name: &str, keys: &[VerifyingKey]) -> Resul
     }
 }
 
-/// The name of the directory of the archive's first entry. Reads the whole archive to check that it is intact.
+/// The name of the directory of the archive's first entry. Reads the whole archive to check that it
+/// is intact.
 fn read_top_directory_name(path: &Path) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
     let mut file = File::open(path).map_err(unreadable)?;
@@ -141,7 +142,8 @@ fn read_top_directory_name(path: &Path) -> Result<String, String> {
     }
 }
 
-/// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this build.
+/// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this
+/// build.
 fn parse_release_version(name: &str) -> Result<String, String> {
     let rest = name.trim_start_matches("ringfort-");
     let Some(release) = rest

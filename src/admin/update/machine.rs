@@ -1,5 +1,6 @@
-//! Does this machine's part of an update: copies the release from another machine, runs its preflight check, restarts
-//! with it in turn, and reports the result. `proto::control::update` decides each step.
+//! Does this machine's part of an update: copies the release from another machine, runs its
+//! preflight check, restarts with it in turn, and reports the result. `proto::control::update`
+//! decides each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -40,12 +41,14 @@ use ringfort_store::slots::{Slots, Trial};
 const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
 /// A rollback proceeds without a machine that has been missing for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(15);
-/// The same for a machine that may be restarting for the rollout: the longest that a start may take.
+/// The same for a machine that may be restarting for the rollout: the longest that a start may
+/// take.
 const RESTART_MAX: Duration = Duration::from_secs(180);
 /// How long a rollback stays possible if nobody finishes the update.
 const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// This variable makes the program check the files and the configuration of a running machine instead of starting.
+/// This variable makes the program check the files and the configuration of a running machine
+/// instead of starting.
 pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
 /// This variable holds the release of the launcher that has started a slot.
 pub const LAUNCHER_RELEASE: &str = "RINGFORT_INSTALLED";
@@ -58,8 +61,9 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
 
-/// A lower bound on an update's age. Closing the rollback window is final, so a clock jump does not count. If a wrong
-/// clock dated the update, the uptime is used, because the update restarted this process.
+/// A lower bound on an update's age. Closing the rollback window is final, so a clock jump does not
+/// count. If a wrong clock dated the update, the uptime is used, because the update restarted this
+/// process.
 fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration {
     if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
         return uptime;
@@ -219,7 +223,8 @@ impl Updates {
             Action::Fetch => {}
             Action::Report(Progress::Ready) => {
                 self.decide(|slots| slots.refused = None).await?;
-                // The start of an update closes the last one's way back. The new release needs that launcher.
+                // The start of an update closes the last one's way back. The new release needs that
+                // launcher.
                 let launcher = if state.update.has_settled(release::own()) {
                     self.program.settle().await?
                 } else {
@@ -329,7 +334,8 @@ impl Updates {
             .map(|_applied| ())
     }
 
-    /// Finishes the update when the rollback window expires, and then raises the format level. The first member does this.
+    /// Finishes the update when the rollback window expires, and then raises the format level. The
+    /// first member does this.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
         let is_over = age(
             rollout.begun_ms,
@@ -389,8 +395,8 @@ impl Updates {
         }
     }
 
-    /// Copies the release from another machine, and reports a failure if it is unusable here. Returns false if no
-    /// machine has supplied it, but one that has not responded may.
+    /// Copies the release from another machine, and reports a failure if it is unusable here.
+    /// Returns false if no machine has supplied it, but one that has not responded may.
     async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
@@ -511,7 +517,8 @@ impl Updates {
     async fn preflight(&self, release: &str, launcher: &str) -> Result<(), String> {
         let program = slots::program(self.disk.dir(), release);
         if release == launcher || !program.exists() {
-            // The launcher's own release has already run here. It starts even if a refused upload has left a slot.
+            // The launcher's own release has already run here. It starts even if a refused upload
+            // has left a slot.
             return Ok(());
         }
         let mut command = process::Command::new(program);

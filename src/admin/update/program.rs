@@ -1,8 +1,10 @@
-//! Brings the launcher and the installed program to this release, once the way back from it is closed.
+//! Brings the launcher and the installed program to this release, once the way back from it is
+//! closed.
 //!
-//! The worker can replace neither. It records that the release has settled, on which the launcher takes over
-//! (`daemon::launch::takeover`). Under systemd it also asks root to install the signed file (`cli::install::replace`).
-//! If either stays behind, an alarm names the step that an operator must take.
+//! The worker can replace neither. It records that the release has settled, on which the launcher
+//! takes over (`daemon::launch::takeover`). Under systemd it also asks root to install the signed
+//! file (`cli::install::replace`). If either stays behind, an alarm names the step that an operator
+//! must take.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -131,8 +133,8 @@ impl InstalledProgram {
         }
     }
 
-    /// Lets this release's launcher take over, and returns the launcher's release afterwards. Call it only when the way
-    /// back from this release is closed.
+    /// Lets this release's launcher take over, and returns the launcher's release afterwards. Call
+    /// it only when the way back from this release is closed.
     pub(super) async fn settle(&self) -> Result<String, NodeError> {
         // A machine that joins after an update has finished still tests the release.
         let is_on_probation = |data: &Path| {

@@ -1,5 +1,5 @@
-//! Checks that a slot holds the very file of a rollout. A slot is named only by its version, and may hold a build that
-//! was checked and withdrawn, or rolled back.
+//! Checks that a slot holds the very file of a rollout. A slot is named only by its version, and
+//! may hold a build that was checked and withdrawn, or rolled back.
 
 use std::fs;
 use std::io;

@@ -25,7 +25,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const ANY_PATH: &str = "/app/{*path}";
-/// JavaScript routers with a base path expect their root route at this path, which has no trailing slash.
+/// JavaScript routers with a base path expect their root route at this path, which has no trailing
+/// slash.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
@@ -180,8 +181,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     })))
 }
 
-/// Converts a failed call to a problem document. The app's error text is left out, because it may quote another
-/// device's data.
+/// Converts a failed call to a problem document. The app's error text is left out, because it may
+/// quote another device's data.
 fn call_error_to_problem(error: CallError) -> Problem {
     let retryable = |problem| Problem {
         retry_after_s: Some(1),

@@ -1,5 +1,6 @@
-//! Routes that call, wake and show one stored object of the app. App code reaches them through `ctx.call`. The object's
-//! id is not in the path, because clients and proxies would normalize its dots and slashes.
+//! Routes that call, wake and show one stored object of the app. App code reaches them through
+//! `ctx.call`. The object's id is not in the path, because clients and proxies would normalize its
+//! dots and slashes.
 //!
 //! A turn is one run of an object's method or of its `wake` timer handler.
 
@@ -100,8 +101,9 @@ pub struct MethodCall {
     )]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// An idempotency key. A repeated call of the same caller with the same method and key returns the first result without
-    /// running the method. With another argument it gets 409, unless the key is a job's id.
+    /// An idempotency key. A repeated call of the same caller with the same method and key returns
+    /// the first result without running the method. With another argument it gets 409, unless the
+    /// key is a job's id.
     pub once: Option<String>,
 }
 
@@ -189,7 +191,8 @@ async fn wake(
     Ok(run_object_turn(node, caller, name, Trigger::Wake, None).await)
 }
 
-/// Runs one turn of the object. `job` is set if the call comes from a queue job that the app is running.
+/// Runs one turn of the object. `job` is set if the call comes from a queue job that the app is
+/// running.
 async fn run_object_turn(
     node: Node,
     caller: Caller,

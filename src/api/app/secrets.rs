@@ -1,4 +1,5 @@
-//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns one; `GET /v1/app` lists their names.
+//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns one; `GET /v1/app` lists
+//! their names.
 
 use axum::Extension;
 use axum::body::Body;

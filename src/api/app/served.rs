@@ -1,4 +1,5 @@
-//! Streams the changes or the file that a handler has chosen with `ctx.live` or `ctx.file`. The call has ended by then.
+//! Streams the changes or the file that a handler has chosen with `ctx.live` or `ctx.file`. The
+//! call has ended by then.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};

@@ -1,4 +1,5 @@
-//! Serves `GET` and `HEAD` for a file, with preconditions, ranges, and long polling for a new version.
+//! Serves `GET` and `HEAD` for a file, with preconditions, ranges, and long polling for a new
+//! version.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -83,7 +84,8 @@ impl FileRequest {
             .await
     }
 
-    /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that header is current.
+    /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that
+    /// header is current.
     fn client_is_current(&self, version: Option<&Version>) -> bool {
         version.map_or(
             !self.headers.contains_key(header::IF_NONE_MATCH),
@@ -109,7 +111,8 @@ impl FileRequest {
             &self.caller.clone(),
             immediate_response,
             async move {
-                // Loop, because the file's metadata row also changes when an upload begins or an old version expires.
+                // Loop, because the file's metadata row also changes when an upload begins or an
+                // old version expires.
                 let changed = async {
                     loop {
                         row = waiter.changed(row.as_ref()).await?;
@@ -185,11 +188,12 @@ impl FileRequest {
 
         let permit = self.node.permits.enter_download(&self.caller)?;
         let mut download = self.node.files.download(self.file.clone(), version, bytes);
-        // Read the first chunk before sending the headers, so that a client which resumes a failed download gets an
-        // error response with the reason.
+        // Read the first chunk before sending the headers, so that a client which resumes a failed
+        // download gets an error response with the reason.
         download.read_ahead().await?;
 
-        // A later failure ends the connection before `Content-Length` is reached, so every client notices it.
+        // A later failure ends the connection before `Content-Length` is reached, so every client
+        // notices it.
         *response.body_mut() = Body::from_stream(stream::try_unfold(
             (download, permit),
             |(mut download, permit)| async move {

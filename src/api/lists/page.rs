@@ -1,5 +1,6 @@
-//! Writes the JSON of a [`super::ListPage`]. The most common kind of row, a text key with one JSON value, is written
-//! directly from the stored bytes. This avoids the copies that building a [`super::ListRow`] would make.
+//! Writes the JSON of a [`super::ListPage`]. The most common kind of row, a text key with one JSON
+//! value, is written directly from the stored bytes. This avoids the copies that building a
+//! [`super::ListRow`] would make.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ pub(super) fn write(
     json
 }
 
-/// Writes a row that has a UTF-8 key and one live JSON value. For any other row, writes nothing and returns `None`.
+/// Writes a row that has a UTF-8 key and one live JSON value. For any other row, writes nothing and
+/// returns `None`.
 fn write_common_row(
     json: &mut Vec<u8>,
     listed: &Listed,

@@ -1,4 +1,5 @@
-//! The OpenAPI descriptions of the `/v1/register` routes. Most functions are named after the handler they describe.
+//! The OpenAPI descriptions of the `/v1/register` routes. Most functions are named after the
+//! handler they describe.
 
 use serde_json::json;
 

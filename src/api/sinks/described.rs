@@ -1,5 +1,5 @@
-//! The OpenAPI descriptions of the `/v1/sinks` routes. Each public function is named after the handler that it
-//! describes.
+//! The OpenAPI descriptions of the `/v1/sinks` routes. Each public function is named after the
+//! handler that it describes.
 
 use schemars::JsonSchema;
 use serde_json::{Value, json};

@@ -12,7 +12,8 @@ pub const RESERVED_PREFIX: &str = "/_ringfort/";
 const PATHS_MAX: usize = 64;
 const POLICY_BYTES_MAX: usize = 4096;
 
-/// Scripts come only from the package. Bundlers inline small images and fonts, and many components inject styles.
+/// Scripts come only from the package. Bundlers inline small images and fonts, and many components
+/// inject styles.
 const POLICY_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
     font-src 'self' data:; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'self'; frame-ancestors 'none'";
 
@@ -23,7 +24,8 @@ pub struct WebSection {
     pub dir: Option<String>,
     /// An entry with a final slash is a prefix, and any other is one path.
     pub public: Vec<String>,
-    /// The paths of the handler that devices may call, in the same form. A package of 0.5.0 has none, and admits them to all.
+    /// The paths of the handler that devices may call, in the same form. A package of 0.5.0 has
+    /// none, and admits them to all.
     pub devices: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
 }
@@ -59,14 +61,16 @@ impl WebSection {
         .join(" ")
     }
 
-    /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the handler.
+    /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the
+    /// handler.
     pub fn is_public(&self, path: &str) -> bool {
         self.public
             .iter()
             .any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
     }
 
-    /// Whether a device may call this path, as it was sent. The entry "/app" is the root with or without its slash.
+    /// Whether a device may call this path, as it was sent. The entry "/app" is the root with or
+    /// without its slash.
     pub(crate) fn admits_devices(&self, path: &str) -> bool {
         let Some(entries) = &self.devices else {
             return true;
@@ -119,7 +123,8 @@ impl Manifest {
     }
 }
 
-/// What a switch from `current` to `next` would open, as the rest of a sentence that begins with "which".
+/// What a switch from `current` to `next` would open, as the rest of a sentence that begins with
+/// "which".
 pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
     let public = next
@@ -156,8 +161,8 @@ pub fn is_handler_path(path: &str) -> bool {
     path == "/app" || path.starts_with("/app/")
 }
 
-/// The one spelling of a path that both the access check and the handler see (RFC 3986 §6.2.2.2). `None` for a path that
-/// a router could resolve to another one.
+/// The one spelling of a path that both the access check and the handler see (RFC 3986 §6.2.2.2).
+/// `None` for a path that a router could resolve to another one.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     // An app may decode a parameter that its router has decoded already.
     let once = percent_decode_str(path).decode_utf8().ok()?;

@@ -1,5 +1,6 @@
-//! Counts and reports the alarms of stored objects. An object's alarms are part of its row, so they commit together
-//! with its state, and an index finds them. Alarm texts never contain an object's id.
+//! Counts and reports the alarms of stored objects. An object's alarms are part of its row, so they
+//! commit together with its state, and an index finds them. Alarm texts never contain an object's
+//! id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ const COUNTED_OBJECTS_MAX: usize = 100;
 const ID_PAGE_SIZE: usize = 1000;
 /// A longer timer lag raises the `AppBehind` alarm.
 const TIMER_LAG_ALARM_MS: u64 = 60_000;
-/// The grace period before that alarm is raised, so that a cluster can work off overdue timers after a long stop.
+/// The grace period before that alarm is raised, so that a cluster can work off overdue timers
+/// after a long stop.
 const ALARM_GRACE_MS: u64 = 30_000;
 
 /// The number of objects with a raised alarm, by class and alarm name.
@@ -62,9 +64,9 @@ impl Objects {
         }
     }
 
-    /// Retries objects whose timers keep failing. A wrong clock may have scheduled their retries so far ahead that the
-    /// scan for due rows does not find them. Each node retries only the objects whose calls it runs itself, for which
-    /// `first_owner` returns `None`.
+    /// Retries objects whose timers keep failing. A wrong clock may have scheduled their retries so
+    /// far ahead that the scan for due rows does not find them. Each node retries only the objects
+    /// whose calls it runs itself, for which `first_owner` returns `None`.
     fn retry_stuck(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()

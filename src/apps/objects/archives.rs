@@ -50,7 +50,8 @@ impl Objects {
         Ok(value.and_then(|value| Some((value.live(0)?.1.clone(), etag(value.dot)))))
     }
 
-    /// Returns the new ETag. Without one the keys stay in the row, and the object's next call tries again.
+    /// Returns the new ETag. Without one the keys stay in the row, and the object's next call tries
+    /// again.
     pub(super) async fn write_archive(
         &self,
         object: &ResolvedObject,

@@ -22,8 +22,8 @@ use ringfort_runtime::join::join_all;
 
 /// The rounds of a put whose key other writers keep changing. After that it waits in the backlog.
 const PUT_TRIES: usize = 8;
-/// The delivery retry interval while a single bucket is restored. It is fixed, because such a restore does not record
-/// its start time.
+/// The delivery retry interval while a single bucket is restored. It is fixed, because such a
+/// restore does not record its start time.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
@@ -51,8 +51,8 @@ fn has_value_of(object: &Object, put: &Put) -> bool {
 }
 
 impl Objects {
-    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a restore. Each attempt
-    /// writes the row, so the delay grows with the restore's duration.
+    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a
+    /// restore. Each attempt writes the row, so the delay grows with the restore's duration.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let view = self.control.view();
         if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
@@ -70,8 +70,9 @@ impl Objects {
         })
     }
 
-    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
-    /// same key or job group are delivered in order, and stop at their first failure.
+    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first
+    /// error. Puts for the same key or job group are delivered in order, and stop at their first
+    /// failure.
     pub(super) async fn deliver_all(
         &self,
         object: &ResolvedObject,
@@ -111,8 +112,8 @@ impl Objects {
             ..
         } = put;
         let manifest = &object.package.manifest;
-        // A client with write access could forge a row, so deliver only to buckets that some version of the app was
-        // allowed to write.
+        // A client with write access could forge a row, so deliver only to buckets that some
+        // version of the app was allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control
                 .state()
@@ -240,7 +241,8 @@ impl Objects {
         Err(NodeError::Busy)
     }
 
-    /// Fixes the order of a method's puts. A bucket that a restore keeps closed has yet to get its values.
+    /// Fixes the order of a method's puts. A bucket that a restore keeps closed has yet to get its
+    /// values.
     pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
         let view = self.control.view();
         for put in puts

@@ -1,6 +1,8 @@
-//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method and writes the row.
+//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method and writes the
+//! row.
 //!
-//! A turn is one call or timer run of a stored object. Its puts are the method's writes to other buckets and queues.
+//! A turn is one call or timer run of a stored object. Its puts are the method's writes to other
+//! buckets and queues.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -28,11 +30,11 @@ use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// In a bucket with a change log, this many bytes of a row are not charged to the device's write quota, because the
-/// call's request has already been charged about this much.
+/// In a bucket with a change log, this many bytes of a row are not charged to the device's write
+/// quota, because the call's request has already been charged about this much.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's change. Together with the sixteen results that a row keeps to deduplicate calls, it
-/// fits into one value. The prelude enforces lower limits.
+/// The size limit of a method's change. Together with the sixteen results that a row keeps to
+/// deduplicate calls, it fits into one value. The prelude enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
 const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
@@ -61,8 +63,9 @@ fn put_quota_bytes(put: &Put) -> usize {
     WRITE_WEIGHT + put.key.len() + put.text().len()
 }
 
-/// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once. Also validates the
-/// jobs, because a job that its queue would reject must fail the call before the commit.
+/// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once.
+/// Also validates the jobs, because a job that its queue would reject must fail the call before the
+/// commit.
 fn prepare_jobs(
     mut change: Change,
     call: &ObjectCall,
@@ -83,8 +86,8 @@ fn prepare_jobs(
         *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
-    // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys may be reused for a
-    // new call.
+    // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys
+    // may be reused for a new call.
     if let Trigger::Call {
         method,
         once: Some(once),
@@ -216,7 +219,8 @@ impl Objects {
                         step = Step::Read;
                         continue;
                     };
-                    // The method has had no effect yet. Its write would pass if the later calls had changed nothing.
+                    // The method has had no effect yet. Its write would pass if the later calls had
+                    // changed nothing.
                     if self.may_be_overtaken(call, began) {
                         return Err(unavailable("its machine was frozen"));
                     }
@@ -245,8 +249,8 @@ impl Objects {
         }
     }
 
-    /// Whether this process has stood still since the call arrived. Its caller may have given up, and made later calls on
-    /// another node, after which this one must not commit.
+    /// Whether this process has stood still since the call arrived. Its caller may have given up,
+    /// and made later calls on another node, after which this one must not commit.
     fn may_be_overtaken(&self, call: &ObjectCall, began: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::stood_still_within(began.elapsed()).is_zero()
@@ -281,7 +285,8 @@ impl Objects {
     ) -> Result<Option<Sibling>, ObjectError> {
         let read = match call.trigger {
             Trigger::Timer => self.keys.strong().read(&object.key).await,
-            // A call that changes nothing may be meant to undo one that timed out, which must then not take effect.
+            // A call that changes nothing may be meant to undo one that timed out, which must then
+            // not take effect.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.keys.strong().read_settled_as_writer(&object.key).await
             }
@@ -291,7 +296,8 @@ impl Objects {
 
     fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> Step {
         match self.keys.strong().read_local(&object.key) {
-            // A full log refuses a write before its condition is checked, but the current row may need no write.
+            // A full log refuses a write before its condition is checked, but the current row may
+            // need no write.
             Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
                 turn.start_from_local_row(row_and_etag(value.as_ref()), self.cluster.time_ms())
             }
@@ -299,8 +305,8 @@ impl Objects {
         }
     }
 
-    /// The bytes that writing an object's row charges to a device's write quota. A bucket with a change log costs more,
-    /// because the log keeps every version of the row.
+    /// The bytes that writing an object's row charges to a device's write quota. A bucket with a
+    /// change log costs more, because the log keeps every version of the row.
     fn row_quota_bytes(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
         if bytes <= LOGGED_ROW_UNCHARGED_BYTES {
             return 0;
@@ -308,14 +314,15 @@ impl Objects {
         let free_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
             LOGGED_ROW_UNCHARGED_BYTES
         } else {
-            // The results kept for deduplication are not charged, because an app cannot keep them small.
+            // The results kept for deduplication are not charged, because an app cannot keep them
+            // small.
             UNCHARGED_ROW_BYTES + row.dedup_bytes()
         };
         bytes.saturating_sub(free_bytes) as u64
     }
 
-    /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also rewrites the row of its
-    /// group.
+    /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also
+    /// rewrites the row of its group.
     async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
         let counts_groups =
             call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
@@ -323,7 +330,8 @@ impl Objects {
         for put in puts {
             bytes += put_quota_bytes(put);
             if counts_groups && let Some(group) = put.group() {
-                // An unavailable queue must not fail the call, because the job can wait in the object's row.
+                // An unavailable queue must not fail the call, because the job can wait in the
+                // object's row.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group))
                     .await
                     .unwrap_or(0);
@@ -332,8 +340,9 @@ impl Objects {
         bytes as u64
     }
 
-    /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
-    /// the method could not be run. `None` means that it must run again after a read.
+    /// Runs the method in an engine process. The inner error is a failure of the app's code; the
+    /// outer one means that the method could not be run. `None` means that it must run again after
+    /// a read.
     async fn run_method(
         &self,
         object: &ResolvedObject,
@@ -414,7 +423,8 @@ impl Objects {
             async { queued?.await }
         };
 
-        // Retry once if the process died, because a method has no effect until its change is committed.
+        // Retry once if the process died, because a method has no effect until its change is
+        // committed.
         let outcome = match run().await {
             Err(CallError::Interrupted) => run().await,
             outcome => outcome,
@@ -431,8 +441,8 @@ impl Objects {
                 Err(unavailable(NodeError::ClockDisputed))
             }
             Err(CallError::Failed(why)) => Ok(Err(why)),
-            // Record this as a failure in the row, so that the timer backs off. Otherwise it would stay due and starve
-            // other timers.
+            // Record this as a failure in the row, so that the timer backs off. Otherwise it would
+            // stay due and starve other timers.
             Err(CallError::Store { status: 503 })
                 if *trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
@@ -453,7 +463,8 @@ impl Objects {
             .map(Some)
     }
 
-    /// Checks whether a speculative method failed on the current row. Leaves that row in `just_read` for the next step.
+    /// Checks whether a speculative method failed on the current row. Leaves that row in
+    /// `just_read` for the next step.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -474,8 +485,8 @@ impl Objects {
         }))
     }
 
-    /// Parses a method's output, and prepares its jobs. The inner error means that the output is invalid; the outer one
-    /// that the clocks disagree too much to measure a job's TTL.
+    /// Parses a method's output, and prepares its jobs. The inner error means that the output is
+    /// invalid; the outer one that the clocks disagree too much to measure a job's TTL.
     fn parse_change(
         &self,
         call: &ObjectCall,
@@ -538,8 +549,8 @@ impl Objects {
             action,
             WriteOptions::default(),
         )?;
-        // The cleanup write after the response ignores a full change log. Otherwise delivered puts would stay in the
-        // row and be delivered again and again.
+        // The cleanup write after the response ignores a full change log. Otherwise delivered puts
+        // would stay in the row and be delivered again and again.
         if !turn.is_answered() {
             self.keys.check_log_of(&object.key)?;
         }

@@ -1,4 +1,5 @@
-//! Serializes the calls of one stored object. Devices are served round-robin, and each device's calls keep their order.
+//! Serializes the calls of one stored object. Devices are served round-robin, and each device's
+//! calls keep their order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 #[derive(Default)]
 pub(super) struct CallQueue {
     object: Mutex<()>,
-    /// One lock for each sender. A call must hold it to wait for `object`, so a sender has at most one call in that
-    /// queue.
+    /// One lock for each sender. A call must hold it to wait for `object`, so a sender has at most
+    /// one call in that queue.
     senders: parking_lot::Mutex<BTreeMap<Option<u64>, Arc<Mutex<()>>>>,
 }
 

@@ -1,4 +1,5 @@
-//! Fires the timers of stored objects when they are due. This is idle if the manifest declares no object class.
+//! Fires the timers of stored objects when they are due. This is idle if the manifest declares no
+//! object class.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use ringfort_proto::app::turn::Trigger;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_runtime::join::join_all;
 
-/// The delay after a failure that could not be recorded in the object's row, for example because the disk is full.
+/// The delay after a failure that could not be recorded in the object's row, for example because
+/// the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
@@ -41,7 +43,8 @@ impl Objects {
         }
     }
 
-    /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing or being restored.
+    /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing
+    /// or being restored.
     fn available_classes(&self) -> BTreeMap<String, BucketId> {
         let view = self.control.view();
         if view.state.is_app_held() {
@@ -68,8 +71,8 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // Each object counts as its own sender, so that a single failing object, like a single device, causes no
-        // rollback.
+        // Each object counts as its own sender, so that a single failing object, like a single
+        // device, causes no rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
         match self
             .route(

@@ -59,8 +59,8 @@ impl Objects {
             error: it.error,
         });
 
-        // Delivered puts stay in the row for a moment, so report puts as undelivered only after a failure or when they
-        // are overdue.
+        // Delivered puts stay in the row for a moment, so report puts as undelivered only after a
+        // failure or when they are overdue.
         let is_late =
             timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
         let view = ObjectView {

@@ -1,12 +1,13 @@
-//! Finds the literal from which the app's code built an error's message. The result has only text of the code.
+//! Finds the literal from which the app's code built an error's message. The result has only text
+//! of the code.
 
 use super::WITHHELD;
 
 /// How far the start of a `throw` may lie before its frame, which points at the last argument.
 const STATEMENT_BYTES_MAX: usize = 400;
 
-/// The message of the error that is created just before `offset`, with its variable parts withheld. `None` if the code
-/// there has no literal that fits `message`.
+/// The message of the error that is created just before `offset`, with its variable parts withheld.
+/// `None` if the code there has no literal that fits `message`.
 pub(super) fn near(code: &str, offset: usize, message: &str) -> Option<String> {
     let start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
     let before = code.get(start..code.floor_char_boundary(offset))?;

@@ -1,8 +1,9 @@
-//! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A process that violates
-//! the protocol is killed.
+//! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A
+//! process that violates the protocol is killed.
 //!
-//! A nested request is one that the app's code sends during a call. An [`Obstacle`] is an error response to it that is
-//! not the app's fault. A job is abandoned once its caller has stopped waiting for it.
+//! A nested request is one that the app's code sends during a call. An [`Obstacle`] is an error
+//! response to it that is not the app's fault. A job is abandoned once its caller has stopped
+//! waiting for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -37,7 +38,8 @@ use ringfort_engine::wire::{
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The most concurrent calls in one process. This is twice the number that may wait for one stored object.
+/// The most concurrent calls in one process. This is twice the number that may wait for one stored
+/// object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_NESTED_REQUESTS_MAX: usize = NESTED_REQUESTS_MAX[0]
     + NESTED_REQUESTS_MAX[1]
@@ -48,10 +50,12 @@ const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 const TICK: Duration = Duration::from_secs(2);
-/// A busy process that sends nothing for more than this many ticks is killed, because a healthy engine times its calls
-/// out itself. Counting ticks instead of elapsed time avoids blaming the app for a frozen machine.
+/// A busy process that sends nothing for more than this many ticks is killed, because a healthy
+/// engine times its calls out itself. Counting ticks instead of elapsed time avoids blaming the app
+/// for a frozen machine.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK.as_secs() + 1;
-/// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far longer in wall time.
+/// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far
+/// longer in wall time.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK);
 
@@ -66,8 +70,8 @@ pub(crate) struct Process {
     calls: BTreeMap<u64, OpenCall>,
     last_call: u64,
     requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
-    /// The end offset of each unsent reply in `output`. These replies count towards the request limit, because a
-    /// process that does not read could otherwise exhaust the node's memory.
+    /// The end offset of each unsent reply in `output`. These replies count towards the request
+    /// limit, because a process that does not read could otherwise exhaust the node's memory.
     reply_ends: Vec<usize>,
     phase: Phase,
     ticks: Interval,
@@ -81,8 +85,8 @@ pub(crate) struct Process {
     has_cancelled: bool,
     /// False while too many replaced processes still finish their jobs.
     is_replaceable: bool,
-    /// The most recent obstacles, each with the number of the call that met it. Calls can share a promise, such as that
-    /// of a sign-in, and then fail together.
+    /// The most recent obstacles, each with the number of the call that met it. Calls can share a
+    /// promise, such as that of a sign-in, and then fail together.
     obstacles: VecDeque<(u64, Obstacle)>,
     /// Set once the process has announced that a signal ends it.
     native_stack: Option<NativeStack>,
@@ -106,7 +110,8 @@ struct OpenCall {
     /// The call's requests to external servers that have no response yet.
     awaited_servers: u32,
     obstacle: Option<Obstacle>,
-    /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean up and is cancelled.
+    /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean
+    /// up and is cancelled.
     was_abandoned: bool,
 }
 
@@ -186,7 +191,8 @@ impl Process {
         self.child.id().unwrap_or(0)
     }
 
-    /// Takes calls from the queue until the process must stop. Returns whether it needs a replacement.
+    /// Takes calls from the queue until the process must stop. Returns whether it needs a
+    /// replacement.
     pub(crate) async fn serve(&mut self, queue: &Queue, is_replaceable: impl Fn() -> bool) -> bool {
         while self.phase == Phase::Serving {
             self.is_replaceable = is_replaceable();
@@ -272,7 +278,8 @@ impl Process {
         let (mut reader, mut writer) = self.socket.split();
         self.input.reserve(READ_BYTES);
 
-        // The write branch comes after the branches that add output, so that their messages are batched into one write.
+        // The write branch comes after the branches that add output, so that their messages are
+        // batched into one write.
         tokio::select! {
             biased;
             Some(count) = take, if free_slots > 0 => {
@@ -284,8 +291,8 @@ impl Process {
             }
             Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
             written = writer.write(unwritten), if !unwritten.is_empty() => {
-                // Discard the output after a write error. The read branch then receives the process's last messages and
-                // the EOF.
+                // Discard the output after a write error. The read branch then receives the
+                // process's last messages and the EOF.
                 self.advance_output(written.unwrap_or(self.output.len() - self.written));
             }
             read = reader.read_buf(&mut self.input) => match read {
@@ -352,7 +359,8 @@ impl Process {
             return call.refuse(CallError::Deferred);
         }
 
-        // An abandoned job is about to be cancelled, so leave the new job to the replacement process.
+        // An abandoned job is about to be cancelled, so leave the new job to the replacement
+        // process.
         if self.role.runs_jobs()
             && self.is_replaceable
             && self.calls.values().any(|open| open.call.reply.is_closed())
@@ -361,7 +369,8 @@ impl Process {
             return self.version.requeue(call);
         }
 
-        // Mark the new call and the latest open one as sharing the process. Older open calls are already marked.
+        // Mark the new call and the latest open one as sharing the process. Older open calls are
+        // already marked.
         if self.has_cancelled || !self.calls.is_empty() {
             let other = self.calls.last_key_value().map(|(_, open)| &open.call);
             let attempts = other
@@ -417,7 +426,8 @@ impl Process {
         }
     }
 
-    /// A missing secret is the site's to fix, so it causes no rollback and uses none of a job's tries.
+    /// A missing secret is the site's to fix, so it causes no rollback and uses none of a job's
+    /// tries.
     fn handle_missing_secret(&mut self, call: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
         if let Some(open) = self.calls.get_mut(&call).filter(|_| is_declared) {
@@ -668,7 +678,8 @@ impl Process {
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
             _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
             Cause::Threw => self.version.record_failure(failure),
-            // A timeout also replaces the process, because a promise that later calls need may be stuck too.
+            // A timeout also replaces the process, because a promise that later calls need may be
+            // stuck too.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
                 self.handle_exceeded_limit(call, failure)
             }
@@ -703,8 +714,8 @@ impl Process {
         .send();
     }
 
-    /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only
-    /// timed out.
+    /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device,
+    /// unless the call only timed out.
     fn handle_exceeded_limit(&mut self, call: u64, failure: Failure) {
         if let Some(open) = self.calls.get(&call) {
             self.version.bar_sender(&open.call, &failure);
@@ -712,8 +723,8 @@ impl Process {
         self.mark_broken(failure, Some(call));
     }
 
-    /// Handles a process that exited because `call` ignored the interrupt. Its other calls are retried unless they may
-    /// have written.
+    /// Handles a process that exited because `call` ignored the interrupt. Its other calls are
+    /// retried unless they may have written.
     fn handle_stuck_call(&mut self, call: u64) -> Failure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = match self.native_stack.take() {
@@ -777,7 +788,8 @@ fn protocol_violation() -> Failure {
     Failure::Process("its process sent an invalid message, and was killed".to_owned())
 }
 
-/// Spawns an engine process, and returns the socket to it. The process exits when that socket is closed.
+/// Spawns an engine process, and returns the socket to it. The process exits when that socket is
+/// closed.
 fn spawn() -> io::Result<(Child, UnixStream)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     let mut command = Command::new(program::own()?);

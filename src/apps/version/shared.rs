@@ -22,8 +22,9 @@ use ringfort_runtime::outcomes::Outcomes;
 /// Serves the app's nested requests, which are the API requests that its code makes during a call.
 pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
-/// A request extension that marks a request as coming from the app. Only code in this process can add it. The caller
-/// carries the quotas of the device that called the app, so the request counts against them.
+/// A request extension that marks a request as coming from the app. Only code in this process can
+/// add it. The caller carries the quotas of the device that called the app, so the request counts
+/// against them.
 #[derive(Clone)]
 pub struct NestedCaller(pub Caller);
 

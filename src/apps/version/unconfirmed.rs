@@ -1,5 +1,6 @@
-//! Records the failure of a method that ran on a row from the local replica, once a read has confirmed that row. On a
-//! stale row the failure is not the app's, and must cause no crash report, ban or rollback.
+//! Records the failure of a method that ran on a row from the local replica, once a read has
+//! confirmed that row. On a stale row the failure is not the app's, and must cause no crash report,
+//! ban or rollback.
 
 use std::sync::Arc;
 

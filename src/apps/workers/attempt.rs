@@ -41,8 +41,8 @@ impl From<CallError> for AttemptError {
     }
 }
 
-/// Whether a run counts for its device's volume. One that the site has refused or interrupted is repeated for as long as
-/// the site's fault lasts, which must lock no device out.
+/// Whether a run counts for its device's volume. One that the site has refused or interrupted is
+/// repeated for as long as the site's fault lasts, which must lock no device out.
 pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
@@ -68,7 +68,8 @@ impl Workers {
         run: &Arc<JobRun>,
         latest_start: Instant,
     ) -> Result<(), AttemptError> {
-        // Wait for a pending version switch, so that a job from the new version does not run on the old export.
+        // Wait for a pending version switch, so that a job from the new version does not run on the
+        // old export.
         self.host.wait_until_running().await?;
         let WorkerSettings {
             export, timeout_ms, ..

@@ -1,6 +1,7 @@
-//! Passes a queue's dead jobs to the export that the manifest names as `dead`, and drops each job that the export has
-//! handled. A dead job is one that the queue has given up on. Only one node runs the export, but every node polls, so
-//! that a job left unhandled for [`DEAD_JOB_ALARM_MS`] raises the alarm.
+//! Passes a queue's dead jobs to the export that the manifest names as `dead`, and drops each job
+//! that the export has handled. A dead job is one that the queue has given up on. Only one node
+//! runs the export, but every node polls, so that a job left unhandled for [`DEAD_JOB_ALARM_MS`]
+//! raises the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A dead job that is still there after this time raises the alarm.
 const DEAD_JOB_ALARM_MS: u64 = 60_000;
 
-/// The groups whose dead jobs this node is handling. Each group has its own task, so that a slow group does not delay
-/// the others.
+/// The groups whose dead jobs this node is handling. Each group has its own task, so that a slow
+/// group does not delay the others.
 struct GroupTasks {
     at_once: usize,
     permits: Arc<Semaphore>,
@@ -100,8 +101,8 @@ impl Workers {
         }
     }
 
-    /// Lists the queue's dead jobs and, with `handling`, starts to handle them. Returns the time at which the oldest
-    /// one died.
+    /// Lists the queue's dead jobs and, with `handling`, starts to handle them. Returns the time at
+    /// which the oldest one died.
     async fn poll_dead_jobs(
         self: &Arc<Self>,
         name: &str,
@@ -125,7 +126,8 @@ impl Workers {
                 .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
                 .chain(oldest_ms)
                 .min();
-            // Update the flag during the scan, because a long pass over failing jobs would otherwise delay the alarm.
+            // Update the flag during the scan, because a long pass over failing jobs would
+            // otherwise delay the alarm.
             if oldest_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
                 self.queues.set_app_handles_dead_jobs(name, false);
             }
@@ -169,8 +171,8 @@ impl Workers {
         Ok(())
     }
 
-    /// Handles a group's jobs in the order in which they died. The permit is released after each job, so that other
-    /// groups can run.
+    /// Handles a group's jobs in the order in which they died. The permit is released after each
+    /// job, so that other groups can run.
     async fn handle_group(
         self: Arc<Self>,
         name: String,

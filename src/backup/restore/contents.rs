@@ -21,11 +21,11 @@ use ringfort_proto::tasks::state::FENCE_JUMP;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// An assumed upper bound on how often the original cluster removed or restored a register after the backup. Each time,
-/// its fencing tokens rose by [`FENCE_JUMP`].
+/// An assumed upper bound on how often the original cluster removed or restored a register after
+/// the backup. Each time, its fencing tokens rose by [`FENCE_JUMP`].
 const LOST_JUMPS_MAX: u64 = 256;
-/// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them all would delay
-/// opening the first buckets.
+/// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them
+/// all would delay opening the first buckets.
 const PARSED_ROWS_MAX: u64 = 10_000;
 /// Unpacked bytes between two updates of the progress.
 const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
@@ -38,7 +38,8 @@ pub(super) struct BucketSection {
     pub(super) lines: Range<Position>,
 }
 
-/// A backup as it was uploaded. An encrypted backup stays encrypted on disk, and each pass decrypts it.
+/// A backup as it was uploaded. An encrypted backup stays encrypted on disk, and each pass decrypts
+/// it.
 pub(super) struct Upload {
     pub(super) file: File,
     pub(super) key: Option<Redacted<String>>,
@@ -85,9 +86,9 @@ impl Contents {
             .unwrap_or_default()
     }
 
-    /// Raises the saved fencing tokens by the time since the backup. The clock alone is no safe floor, because each
-    /// restore makes tokens jump ahead of it. A full restore also adds a margin for the jumps that the lost cluster may
-    /// have made after the backup.
+    /// Raises the saved fencing tokens by the time since the backup. The clock alone is no safe
+    /// floor, because each restore makes tokens jump ahead of it. A full restore also adds a margin
+    /// for the jumps that the lost cluster may have made after the backup.
     pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
         let made_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
         let advance =
@@ -97,7 +98,8 @@ impl Contents {
             .values_mut()
             .for_each(|task| task.fence = advance(task.fence));
 
-        // Use the highest floor of all registers, because a re-created register starts above every removed register.
+        // Use the highest floor of all registers, because a re-created register starts above every
+        // removed register.
         let highest = self
             .buckets
             .iter()
@@ -119,10 +121,12 @@ impl Contents {
         }
     }
 
-    /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are ahead of the clock.
-    /// Without them, a sink's receiver would take new events for older than those that it already has.
+    /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are
+    /// ahead of the clock. Without them, a sink's receiver would take new events for older than
+    /// those that it already has.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
-        // The lost cluster kept issuing versions after the backup, and so did each cluster restored from it.
+        // The lost cluster kept issuing versions after the backup, and so did each cluster restored
+        // from it.
         let margin_ms =
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 

@@ -1,5 +1,5 @@
-//! Keeps a restore from harming the site that made the backup: the restored cluster is a copy until an admin promotes
-//! it, and values of an encrypted backup enter no plain one.
+//! Keeps a restore from harming the site that made the backup: the restored cluster is a copy until
+//! an admin promotes it, and values of an encrypted backup enter no plain one.
 
 use super::contents::Contents;
 use super::{RestoreOptions, RestoreReport};
@@ -41,8 +41,9 @@ impl Contents {
             .map(String::as_str)
             .collect();
 
-        // The saved setting also names the site's other keys, and it is all that a file shows after `age --decrypt`. But
-        // a machine's own configuration may have overridden it, and the admin must hold a key for the new backups.
+        // The saved setting also names the site's other keys, and it is all that a file shows after
+        // `age --decrypt`. But a machine's own configuration may have overridden it, and the admin
+        // must hold a key for the new backups.
         let is_usable =
             |saved: &&String| given.is_empty() || given.iter().any(|key| saved.contains(key));
         let saved = self
@@ -92,7 +93,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Sets `backup_key` if the backup was encrypted and the cluster has no key. Call it before the first value is stored.
+    /// Sets `backup_key` if the backup was encrypted and the cluster has no key. Call it before the
+    /// first value is stored.
     pub(super) async fn keep_encrypted(
         &self,
         caller: &Caller,

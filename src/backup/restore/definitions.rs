@@ -1,4 +1,5 @@
-//! Restores what a backup holds beside buckets: the app, documents, sources, sinks, users and tokens.
+//! Restores what a backup holds beside buckets: the app, documents, sources, sinks, users and
+//! tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,7 +64,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Restores the documents one version at a time, because all bodies together may be too large for memory.
+    /// Restores the documents one version at a time, because all bodies together may be too large
+    /// for memory.
     pub(super) async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
@@ -103,7 +105,8 @@ impl Backups {
         Ok(())
     }
 
-    /// A source comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    /// A source comes back paused: its secret is missing, and a restored copy must not start to
+    /// call servers by itself.
     pub(super) async fn restore_source(
         &self,
         caller: &Caller,
@@ -137,8 +140,8 @@ impl Backups {
             .map(drop)
     }
 
-    /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns the new (sink,
-    /// bucket) pairs.
+    /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns
+    /// the new (sink, bucket) pairs.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,
@@ -187,8 +190,8 @@ impl Backups {
         Ok(feeds)
     }
 
-    /// Restores fleets, users, tokens and the layout commit mode. Existing users and tokens are not overwritten, so
-    /// that the operator keeps access.
+    /// Restores fleets, users, tokens and the layout commit mode. Existing users and tokens are not
+    /// overwritten, so that the operator keeps access.
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,
@@ -217,7 +220,8 @@ impl Backups {
                         continue;
                     }
 
-                    // An admin has claimed this cluster under their usual name, and the app has data under their id.
+                    // An admin has claimed this cluster under their usual name, and the app has
+                    // data under their id.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
                         made_ms: user.made_ms,

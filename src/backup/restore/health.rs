@@ -16,7 +16,8 @@ impl Backups {
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore)))
-            // Prefer this node's restore, because other nodes learn of its interruption only from this alarm.
+            // Prefer this node's restore, because other nodes learn of its interruption only from
+            // this alarm.
             .min_by_key(|(node, _)| *node != me)?;
 
         let (closed, give_up) = match restore.replaced() {

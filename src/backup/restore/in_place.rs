@@ -1,5 +1,5 @@
-//! Decides whether a restore replaces an existing bucket, defines the staging bucket, and switches to it.
-//! `proto::control::replace` has the rules.
+//! Decides whether a restore replaces an existing bucket, defines the staging bucket, and switches
+//! to it. `proto::control::replace` has the rules.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,14 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// How far the versions of a staging bucket begin above the floor of the replaced one, whose own versions have risen
-/// above that floor by a logical counter.
+/// How far the versions of a staging bucket begin above the floor of the replaced one, whose own
+/// versions have risen above that floor by a logical counter.
 const STAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
-    /// Redirects a restore in place to its staging bucket. Also returns the bucket that it replaces, which is `None` if
-    /// that bucket is missing or is only what an interrupted restore has left.
+    /// Redirects a restore in place to its staging bucket. Also returns the bucket that it
+    /// replaces, which is `None` if that bucket is missing or is only what an interrupted restore
+    /// has left.
     pub(super) fn staged(mut self, state: &State) -> (Self, Option<String>) {
         let has_content = |name: &&str| {
             let is_closed = state
@@ -42,8 +43,8 @@ impl RestoreOptions {
     }
 }
 
-/// Gives a saved bucket the present settings and indexes of the bucket `name`, on which the app and the clients rely.
-/// Fails if it cannot take that bucket's place.
+/// Gives a saved bucket the present settings and indexes of the bucket `name`, on which the app and
+/// the clients rely. Fails if it cannot take that bucket's place.
 pub(super) fn adopt_definition(
     state: &State,
     name: &str,
@@ -110,7 +111,8 @@ pub(super) fn inherited_stamp_floor_ms(state: &State, name: &str) -> Option<u64>
 }
 
 impl Restore {
-    /// Switches the bucket `name` to its filled staging bucket, and informs its sinks of the keys that are gone.
+    /// Switches the bucket `name` to its filled staging bucket, and informs its sinks of the keys
+    /// that are gone.
     pub(super) async fn switch(
         &self,
         name: &str,
@@ -123,8 +125,8 @@ impl Restore {
         sinks.wait_for_outboxes(name).await?;
         self.claim.finish(filled).await?;
 
-        // Only now, or a failed switch would leave a receiver without keys that still exist. The old bucket may be
-        // damaged, which must not prevent its restore.
+        // Only now, or a failed switch would leave a receiver without keys that still exist. The
+        // old bucket may be damaged, which must not prevent its restore.
         let logged = async { sinks.log_changes(staging, deletes?).await };
         if let Err(error) = logged.await {
             report.notes.push(format!(

@@ -1,4 +1,5 @@
-//! Restores a backup that the cluster fetches by itself, such as one in the backup directory of any of its machines.
+//! Restores a backup that the cluster fetches by itself, such as one in the backup directory of any
+//! of its machines.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -29,14 +30,16 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFERED_CHUNKS_MAX: usize = 16;
 
-/// The state of the last restore that this node ran in the background, with no client waiting for it.
+/// The state of the last restore that this node ran in the background, with no client waiting for
+/// it.
 #[derive(Clone)]
 pub enum DetachedRestore {
     Running,
     Ended(Result<RestoreReport, String>),
 }
 
-/// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver of `to` is dropped.
+/// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver
+/// of `to` is dropped.
 pub(crate) async fn fetch_and_run(
     begin: impl Future<Output = Result<Restore, NodeError>>,
     to: mpsc::Sender<ImportProgress>,
@@ -68,8 +71,8 @@ pub async fn quietly<F: Future>(
 }
 
 impl Backups {
-    /// Restores a file from the backup directory of this machine, or else of another one. Stops if the receiver of `to`
-    /// is dropped.
+    /// Restores a file from the backup directory of this machine, or else of another one. Stops if
+    /// the receiver of `to` is dropped.
     pub async fn restore_listed(
         self: &Arc<Self>,
         caller: &Caller,
@@ -122,7 +125,8 @@ impl Backups {
         self.detached.lock().clone()
     }
 
-    /// Responds to [`Question::BackupChunk`] with base64 text, which is empty at the end of the file.
+    /// Responds to [`Question::BackupChunk`] with base64 text, which is empty at the end of the
+    /// file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
         let read = async {
             let mut file = self

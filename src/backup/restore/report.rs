@@ -95,8 +95,8 @@ impl Restore {
         }
     }
 
-    /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches sinks, and not to a
-    /// bucket that was removed during the restore.
+    /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches
+    /// sinks, and not to a bucket that was removed during the restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved = self
@@ -117,8 +117,8 @@ impl Restore {
     }
 }
 
-/// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
-/// from related settings.
+/// A note that lists the secrets to set again. A backup does not record which secrets it omitted,
+/// so they are inferred from related settings.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
     let of_hub = ["hub_bundles", "check_in_every"]
         .into_iter()

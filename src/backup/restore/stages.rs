@@ -1,5 +1,5 @@
-//! The later passes of a restore store the values. A stage is a group of buckets that become available to clients
-//! together, once all of them are stored. All calls block.
+//! The later passes of a restore store the values. A stage is a group of buckets that become
+//! available to clients together, once all of them are stored. All calls block.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -28,8 +28,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this total weight, or up to 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that
-/// is more.
+/// Small buckets join the first stage up to this total weight, or up to
+/// 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that is more.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
@@ -48,8 +48,8 @@ impl Target {
     }
 }
 
-/// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each other bucket is a
-/// stage of its own, the smaller ones first.
+/// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each
+/// other bucket is a stage of its own, the smaller ones first.
 pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
     let mut weight_left = FIRST_STAGE_BUDGET_MIN
         .max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
@@ -62,7 +62,8 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
                 .is_some()
     });
 
-    // Seeking backwards means decompressing the file from its start, so buckets of similar weight stay in file order.
+    // Seeking backwards means decompressing the file from its start, so buckets of similar weight
+    // stay in file order.
     sort::by_key(&mut first, |target| target.section.lines.start.bytes);
     sort::by_key(&mut later, |target| {
         (
@@ -82,7 +83,8 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
 pub(super) struct Cursor<'f> {
     file: &'f Upload,
     reader: Option<Reader<'f>>,
-    /// How many of the stored rows are archives of objects, which a report does not count as values.
+    /// How many of the stored rows are archives of objects, which a report does not count as
+    /// values.
     pub archives: u64,
 }
 
@@ -95,7 +97,8 @@ impl<'f> Cursor<'f> {
         }
     }
 
-    /// Visits each line with its number. Fails at the end if the lines differ from what the first pass read.
+    /// Visits each line with its number. Fails at the end if the lines differ from what the first
+    /// pass read.
     fn visit_lines(
         &mut self,
         lines: &Range<Position>,
@@ -132,8 +135,8 @@ impl<'f> Cursor<'f> {
         }
     }
 
-    /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0 unless it is a file
-    /// bucket.
+    /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0
+    /// unless it is a file bucket.
     pub fn store_bucket(
         &mut self,
         backups: &Backups,
@@ -149,8 +152,8 @@ impl<'f> Cursor<'f> {
         let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
-        // Each saved value carries its own expiry. A value written before the bucket got a `ttl` has none, and must not
-        // get one now.
+        // Each saved value carries its own expiry. A value written before the bucket got a `ttl`
+        // has none, and must not get one now.
         let mut without_ttl = bucket.clone();
         without_ttl.definition.ttl_ms = None;
         storing.switch_bucket(without_ttl)?;
@@ -275,7 +278,8 @@ fn store_value(
     storing.restore_entry(line, &target.section.head.name, entry)
 }
 
-/// Ends the lease of a queue row's running job, because its worker will not report to the restored cluster.
+/// Ends the lease of a queue row's running job, because its worker will not report to the restored
+/// cluster.
 fn release_running_job(value: &mut Action) {
     if let Action::Put { body, .. } = value
         && let Some(mut row) = Row::decode(&body.0)

@@ -1,4 +1,5 @@
-//! Sends requests to S3, and uploads and downloads objects. `rusty_s3` signs each URL, and `net::call` sends it.
+//! Sends requests to S3, and uploads and downloads objects. `rusty_s3` signs each URL, and
+//! `net::call` sends it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -118,7 +119,8 @@ struct Retries {
 }
 
 impl Retries {
-    /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry period is over.
+    /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry
+    /// period is over.
     async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
         if !error.is_transient
             || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for
@@ -143,8 +145,9 @@ impl Client {
             return Ok(uploads);
         }
 
-        // MinIO takes a prefix for a whole name, and lists all uploads only without one. A policy that limits the key
-        // to its folder may refuse that request, and then the first response holds.
+        // MinIO takes a prefix for a whole name, and lists all uploads only without one. A policy
+        // that limits the key to its folder may refuse that request, and then the first response
+        // holds.
         match self.list_uploads(&[("uploads", "")]).await {
             Err(error) if error.is_transient => Err(error),
             listed => Ok(listed.unwrap_or(uploads)),
@@ -206,8 +209,8 @@ impl Client {
         })
     }
 
-    /// The headers that request server-side encryption. They belong on the request that creates an object, and S3
-    /// refuses them on a part.
+    /// The headers that request server-side encryption. They belong on the request that creates an
+    /// object, and S3 refuses them on a part.
     fn encryption_headers(&self) -> Vec<(&'static str, String)> {
         let headers = [
             (ENCRYPTION_HEADER, &self.folder.encryption),
@@ -219,8 +222,8 @@ impl Client {
             .collect()
     }
 
-    /// A policy that demands server-side encryption causes the same response as a missing permission. This tells them
-    /// apart by creating an empty upload with each method.
+    /// A policy that demands server-side encryption causes the same response as a missing
+    /// permission. This tells them apart by creating an empty upload with each method.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
         let others = S3_ENCRYPTION_METHODS
             .into_iter()
@@ -251,7 +254,8 @@ impl Client {
         number: usize,
         body: Bytes,
     ) -> Result<String, S3Error> {
-        // The signature does not cover the body, and a bucket with object lock requires this checksum.
+        // The signature does not cover the body, and a bucket with object lock requires this
+        // checksum.
         let hashed = worker::block("hashing a part", move || {
             Ok((codec::base64(&Md5::digest(&body)), body))
         })
@@ -274,8 +278,8 @@ impl Client {
             .ok_or_else(S3Error::unexpected)
     }
 
-    /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size is not `bytes`.
-    /// Returns that listing, and the object.
+    /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size
+    /// is not `bytes`. Returns that listing, and the object.
     pub async fn complete(
         &self,
         upload: &Upload,
@@ -310,7 +314,8 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // A failed listing of the versions must not hold up a finished backup for the whole retry period.
+            // A failed listing of the versions must not hold up a finished backup for the whole
+            // retry period.
             match (Self {
                 retry_for: Duration::ZERO,
                 ..self.clone()
@@ -344,7 +349,8 @@ impl Client {
         )))
     }
 
-    /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it for a backup.
+    /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it
+    /// for a backup.
     async fn delete_or_mark_damaged(
         &self,
         listing: &Listing,
@@ -375,7 +381,8 @@ impl Client {
             .map_err(|error| error.or_missing_permission("s3:AbortMultipartUpload"))
     }
 
-    /// Sends a DELETE request, and returns the response's headers. A missing object or upload counts as success.
+    /// Sends a DELETE request, and returns the response's headers. A missing object or upload
+    /// counts as success.
     pub async fn send_delete(
         &self,
         name: &str,
@@ -400,7 +407,8 @@ impl Client {
         }
     }
 
-    /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot have written.
+    /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot
+    /// have written.
     pub fn relative_name(&self, key: &str) -> Option<String> {
         let is_plain = |name: &&str| {
             name.bytes()
@@ -420,7 +428,8 @@ impl Client {
         }
     }
 
-    /// Sends a request, retrying transient errors. The document is `None` if the body is empty or of an unknown type.
+    /// Sends a request, retrying transient errors. The document is `None` if the body is empty or
+    /// of an unknown type.
     pub async fn send_with_retries(
         &self,
         request: &Request<'_>,
@@ -557,7 +566,8 @@ pub(super) async fn with_timeout<T>(
     timeout(limit, step).await.unwrap_or_else(timed_out)
 }
 
-/// Reads an object, and resumes after a broken connection. A backup's own checksum detects a replaced object.
+/// Reads an object, and resumes after a broken connection. A backup's own checksum detects a
+/// replaced object.
 pub(super) struct Download {
     client: Client,
     object: Object,

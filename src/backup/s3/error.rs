@@ -1,5 +1,6 @@
-//! Turns an error response of S3 into a message with its cause. The server's own message is never quoted: it may repeat
-//! a signed request, and it would let an admin read the responses of arbitrary servers.
+//! Turns an error response of S3 into a message with its cause. The server's own message is never
+//! quoted: it may repeat a signed request, and it would let an admin read the responses of
+//! arbitrary servers.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -13,8 +14,8 @@ use ringfort_base::{time, units};
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::error::NodeError;
 
-/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes, but may report a
-/// larger skew only as an expired or denied request.
+/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes,
+/// but may report a larger skew only as an expired or denied request.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
@@ -91,7 +92,8 @@ impl S3Error {
         }
     }
 
-    /// A server that takes the bucket from the host name takes the URL's path for a file, which is missing.
+    /// A server that takes the bucket from the host name takes the URL's path for a file, which is
+    /// missing.
     pub fn explain_listing(self) -> Self {
         if !self.is_absent {
             return self;
@@ -112,7 +114,8 @@ impl S3Error {
         ))
     }
 
-    /// Explains the refusal to delete a version. For a locked one, Amazon responds with 403 and MinIO with 400.
+    /// Explains the refusal to delete a version. For a locked one, Amazon responds with 403 and
+    /// MinIO with 400.
     pub fn explain_version_deletion(self) -> Self {
         if self.is_denied {
             self.with_cause(
@@ -133,7 +136,8 @@ impl S3Error {
         self.with_cause("it refuses the server-side encryption; check `backup_s3_encryption` and `backup_s3_kms_key`")
     }
 
-    /// Explains an error response. `region` and `now_ms` are the values that the request was signed with.
+    /// Explains an error response. `region` and `now_ms` are the values that the request was signed
+    /// with.
     pub fn from_response(head: &Parts, document: &ErrorBody, region: &str, now_ms: u64) -> Self {
         let status = head.status;
         let code = safe_identifier(&document.code).unwrap_or_default();

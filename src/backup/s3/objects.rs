@@ -1,8 +1,9 @@
 //! Lists and deletes the objects of the backup folder, in buckets with and without versioning.
 //!
-//! With versioning, which Object Lock implies, a `DELETE` without a version id always succeeds. It frees nothing, and
-//! only hides the object behind a delete marker. So the listing includes hidden objects, and a deletion names each
-//! version. An object whose versions cannot be deleted stays visible.
+//! With versioning, which Object Lock implies, a `DELETE` without a version id always succeeds. It
+//! frees nothing, and only hides the object behind a delete marker. So the listing includes hidden
+//! objects, and a deletion names each version. An object whose versions cannot be deleted stays
+//! visible.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,8 @@ pub(super) struct Object {
 }
 
 impl Object {
-    /// The query that addresses its content. It names a version only if it must, because that needs more permissions.
+    /// The query that addresses its content. It names a version only if it must, because that needs
+    /// more permissions.
     pub fn query(&self) -> Option<(&str, &str)> {
         self.versions
             .first()
@@ -49,7 +51,8 @@ impl Object {
     }
 }
 
-/// A child of `ListVersionsResult`. Versions and delete markers alternate there, so they cannot be two fields.
+/// A child of `ListVersionsResult`. Versions and delete markers alternate there, so they cannot be
+/// two fields.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 pub(super) enum VersionsEntry {
@@ -194,7 +197,8 @@ impl Client {
         Err(endless_listing())
     }
 
-    /// Each name that has a version or a delete marker. S3 lists the versions of a name from the newest to the oldest.
+    /// Each name that has a version or a delete marker. S3 lists the versions of a name from the
+    /// newest to the oldest.
     async fn list_versions(&self) -> Result<BTreeMap<String, Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let mut by_name = BTreeMap::<String, Object>::new();
@@ -265,7 +269,8 @@ impl Client {
             .0)
     }
 
-    /// Describes the Object Lock that protects an object now. `None` if there is none, or the key may not see it.
+    /// Describes the Object Lock that protects an object now. `None` if there is none, or the key
+    /// may not see it.
     pub async fn describe_lock(&self, object: &Object) -> Option<String> {
         let headers = self.head(object).await.ok()?;
         if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {
@@ -309,7 +314,8 @@ impl Client {
             ));
         }
 
-        // The markers go last. Without them, a version that the server refuses to delete would reappear.
+        // The markers go last. Without them, a version that the server refuses to delete would
+        // reappear.
         for id in versions.iter().chain(&object.delete_markers) {
             self.send_delete(&object.name, &[("versionId", id)])
                 .await

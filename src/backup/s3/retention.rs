@@ -46,7 +46,8 @@ impl S3Backups {
         pruned
     }
 
-    /// What an admin should know about a listing, whose objects are sorted from the newest to the oldest.
+    /// What an admin should know about a listing, whose objects are sorted from the newest to the
+    /// oldest.
     pub(super) async fn notes(
         &self,
         client: &Client,
@@ -66,8 +67,8 @@ impl S3Backups {
             .collect()
     }
 
-    /// Explains the backups beyond `backup_keep`. They are counted in the listing, so every node finds them, also after
-    /// a restart.
+    /// Explains the backups beyond `backup_keep`. They are counted in the listing, so every node
+    /// finds them, also after a restart.
     async fn explain_surplus(
         &self,
         client: &Client,
@@ -115,8 +116,8 @@ impl S3Backups {
     }
 }
 
-/// The objects that `new` displaces, in the order of `own`. A hidden one displaces no visible one: it may be a
-/// truncated upload, and a lifecycle rule may remove it at any time.
+/// The objects that `new` displaces, in the order of `own`. A hidden one displaces no visible one:
+/// it may be a truncated upload, and a lifecycle rule may remove it at any time.
 fn displaced<'l>(
     schedule: &Schedule<S3Folder>,
     own: &[(Saved, &'l Object)],

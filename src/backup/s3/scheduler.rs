@@ -1,9 +1,9 @@
-//! Uploads one backup of the cluster in each interval. Listing the folder shows whether a backup is due, so the nodes
-//! need no shared state.
+//! Uploads one backup of the cluster in each interval. Listing the folder shows whether a backup is
+//! due, so the nodes need no shared state.
 //!
-//! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its attempt, then queries
-//! its peers, and yields if one of them has announced too. If a network split still leads to two uploads, one aborts
-//! the other.
+//! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its
+//! attempt, then queries its peers, and yields if one of them has announced too. If a network split
+//! still leads to two uploads, one aborts the other.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,21 +28,25 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
 
-/// The range of the random delay between two checks, so that nodes seldom announce at the same time.
+/// The range of the random delay between two checks, so that nodes seldom announce at the same
+/// time.
 const CHECK_JITTER_MS: u64 = 4000;
-/// How long the other nodes wait before they take over from an uploader that has stopped responding.
+/// How long the other nodes wait before they take over from an uploader that has stopped
+/// responding.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
-/// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the backup interval.
+/// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the
+/// backup interval.
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster is abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 /// The upload of a settings test is abandoned at this age, long after the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
-/// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part size is derived from
-/// the backup's estimated size, and grows only if that estimate was far too low.
+/// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part
+/// size is derived from the backup's estimated size, and grows only if that estimate was far too
+/// low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const PARTS_PLANNED: u64 = 5000;
 const PARTS_BEFORE_GROWTH: usize = 7000;
@@ -56,7 +60,8 @@ pub struct Announcement {
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
     pub newest_ms: u64,
-    /// Why old backups stayed after the node's last upload. It is forgotten when another node has uploaded.
+    /// Why old backups stayed after the node's last upload. It is forgotten when another node has
+    /// uploaded.
     #[serde(default)]
     pub prune_failure: Option<String>,
 }
@@ -145,8 +150,8 @@ impl S3Backups {
                     .min(schedule.every / 4)
                     .max(RETRY_DELAY_MIN);
 
-            // Report a first failure only if it comes from S3 and the keys are set. Otherwise the nodes may still be
-            // starting, or an admin may still be entering the settings.
+            // Report a first failure only if it comes from S3 and the keys are set. Otherwise the
+            // nodes may still be starting, or an admin may still be entering the settings.
             if history.failures > 1
                 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys())
             {
@@ -156,7 +161,8 @@ impl S3Backups {
         }
     }
 
-    /// Records the newest of `times`, which are those of existing backups, and returns whether another backup is due.
+    /// Records the newest of `times`, which are those of existing backups, and returns whether
+    /// another backup is due.
     fn record_newest_and_check_due(
         &self,
         schedule: &Schedule<S3Folder>,
@@ -188,8 +194,8 @@ impl S3Backups {
             return Ok(());
         }
 
-        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
-        // accept writes, which no backup covers yet.
+        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
+        // already restored may accept writes, which no backup covers yet.
         let is_ready =
             history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
         let wants_turn = is_ready && history.peer_uploaded_at.is_none();
@@ -231,8 +237,8 @@ impl S3Backups {
         self.upload_and_prune(schedule, history).await
     }
 
-    /// Uploads a backup if the listing confirms that one is due, then prunes old ones. The caller has checked that no
-    /// peer is uploading.
+    /// Uploads a backup if the listing confirms that one is due, then prunes old ones. The caller
+    /// has checked that no peer is uploading.
     async fn upload_and_prune(
         &self,
         schedule: &Schedule<S3Folder>,
@@ -247,8 +253,9 @@ impl S3Backups {
             return Ok(());
         }
 
-        // An empty cluster may be waiting for a restore, so it must not upload a backup that would then be the newest.
-        // Even an empty folder may only be misconfigured, so upload there only if there are documents to save.
+        // An empty cluster may be waiting for a restore, so it must not upload a backup that would
+        // then be the newest. Even an empty folder may only be misconfigured, so upload there only
+        // if there are documents to save.
         let has_others = listed
             .objects
             .iter()
@@ -278,8 +285,8 @@ impl S3Backups {
         self.record_newest_and_check_due(schedule, Some(new.at_ms));
         self.status.lock().record_success();
 
-        // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because the new backup is
-        // stored.
+        // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because
+        // the new backup is stored.
         if let Err(error) = self.abort_abandoned(&client).await.and(aborted) {
             tracing::warn!(%error, "abandoned uploads stay in S3");
         }
@@ -290,8 +297,8 @@ impl S3Backups {
         Ok(())
     }
 
-    /// Aborts this cluster's unfinished uploads, and old ones of other clusters. Only the node whose turn it is may
-    /// call this, or it could abort a running upload.
+    /// Aborts this cluster's unfinished uploads, and old ones of other clusters. Only the node
+    /// whose turn it is may call this, or it could abort a running upload.
     async fn abort_abandoned(&self, client: &Client) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
         let age_ms = |at_ms| cluster.time_ms().saturating_sub(at_ms);
@@ -336,8 +343,8 @@ impl S3Backups {
             count: 0,
         };
 
-        // Read the first part before choosing the name, which records whether there are values. A backup that fills a
-        // whole part is assumed to have some.
+        // Read the first part before choosing the name, which records whether there are values. A
+        // backup that fills a whole part is assumed to have some.
         let mut part = parts.next().await?;
         let saved = Saved {
             at_ms,

@@ -98,8 +98,8 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
     Ok(warnings)
 }
 
-/// Sends one part of `bytes`, and returns the warnings. The upload is aborted, because Object Lock would retain a
-/// completed one.
+/// Sends one part of `bytes`, and returns the warnings. The upload is aborted, because Object Lock
+/// would retain a completed one.
 async fn test_whole_part(client: &Client, name: &str, bytes: usize) -> Result<Vec<String>, String> {
     let size = units::size(bytes as u64);
     let upload = client.create_upload(name).await.map_err(cannot("upload"))?;

@@ -1,6 +1,6 @@
-//! Passes the supervisor's log lines to the worker's log. The supervisor appends them to the crash buffer, and the
-//! worker polls it. Neither waits for the other. The buffer starts zeroed and no line has a zero byte, so the first
-//! zero marks the end.
+//! Passes the supervisor's log lines to the worker's log. The supervisor appends them to the crash
+//! buffer, and the worker polls it. Neither waits for the other. The buffer starts zeroed and no
+//! line has a zero byte, so the first zero marks the end.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -14,8 +14,8 @@ impl CrashBuffer {
         self.word(word::HEARS) != 0
     }
 
-    /// Appends a line for the worker after the `said` bytes already written. Returns the new total, which is unchanged
-    /// if the line does not fit.
+    /// Appends a line for the worker after the `said` bytes already written. Returns the new total,
+    /// which is unchanged if the line does not fit.
     pub fn say(&self, said: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = said + bytes.len() as u64;
@@ -56,8 +56,8 @@ impl Board {
     }
 }
 
-/// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call shows the supervisor
-/// that the worker is reading.
+/// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call
+/// shows the supervisor that the worker is reading.
 pub fn hear(from: u64) -> Vec<u8> {
     BOARD
         .get()

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-/// Bytes of one line of a log: a message of a screen or two with its fields, a backtrace's worth at most.
+/// Bytes of one line of a log: a message of a screen or two with its fields, a backtrace's worth at
+/// most.
 pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
-/// Bytes at which a log block ends: one disk read, and a few hundred lines that a search can skip at once.
+/// Bytes at which a log block ends: one disk read, and a few hundred lines that a search can skip
+/// at once.
 pub const LOG_BLOCK_BYTES: usize = 64 * 1024;
 /// Bytes of one log segment. A full log drops this much of its oldest lines at a time.
 pub const LOG_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
@@ -19,24 +21,28 @@ pub const LOG_FIELD_BYTES_MAX: usize = 1024;
 pub const LOG_TARGET_BYTES_MAX: usize = 128;
 /// Bytes of a search text or expression: a long terminal line.
 pub const LOG_SEARCH_BYTES_MAX: usize = 256;
-/// Milliseconds by which another node's stamp may be ahead of the local wall clock and still be accepted.
+/// Milliseconds by which another node's stamp may be ahead of the local wall clock and still be
+/// accepted.
 pub const LOG_AHEAD_MS_MAX: u64 = 60_000;
 /// The default lines of a page: a screen or two.
 pub const LOG_PAGE_LINES: usize = 200;
 
-/// Nodes whose logs one node keeps. Two are its current share, and the rest remain from earlier layouts.
+/// Nodes whose logs one node keeps. Two are its current share, and the rest remain from earlier
+/// layouts.
 pub const BOXES_MAX: usize = 8;
-/// Bytes that one node keeps of another: what a small machine can spare. It covers the log, timeline and figures, their
-/// indexes, and the crash reports.
+/// Bytes that one node keeps of another: what a small machine can spare. It covers the log,
+/// timeline and figures, their indexes, and the crash reports.
 pub const BOX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Lines on one page of the console: about 60 KiB.
 pub const LOG_ROWS_MAX: usize = 100;
 
-/// Entries that one node sends and a page shows. Even with the longest texts, they fit into a message between nodes.
+/// Entries that one node sends and a page shows. Even with the longest texts, they fit into a
+/// message between nodes.
 pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default entries of a page.
 pub const TIMELINE_PAGE: usize = 200;
-/// An effect follows its cause within this time. Replacing a voter and the first repair take the longest.
+/// An effect follows its cause within this time. Replacing a voter and the first repair take the
+/// longest.
 pub const TIMELINE_CAUSE_MS: u64 = 5 * 60 * 1000;
 
 /// Lines of the log in a bundle: 8 MiB of text, a twentieth of that packed.

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 /// One sentence on why a node is drained.
 pub const DRAIN_REASON_BYTES_MAX: usize = 200;
-/// Nodes of a cluster that are not removed: gossip and layout are made for tens, and a list of owners has nine.
+/// Nodes of a cluster that are not removed: gossip and layout are made for tens, and a list of
+/// owners has nine.
 pub const NODES_MAX: usize = 64;
-/// Addresses at which one node is reached: those of a machine with several networks, inside and outside.
+/// Addresses at which one node is reached: those of a machine with several networks, inside and
+/// outside.
 pub const NODE_ADDRESSES_MAX: usize = 8;
 /// Bytes in the name of a release.
 pub const RELEASE_BYTES_MAX: usize = 64;
@@ -15,14 +17,17 @@ pub const NODE_WEIGHT_DEFAULT: u32 = 100;
 /// The largest weight: a million gibibytes on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 
-/// Bytes of one packet of the membership protocol. It fits into one packet on any network. It is not a setting, because
-/// nodes that differed in it would hear each other in one direction only.
+/// Bytes of one packet of the membership protocol. It fits into one packet on any network. It is
+/// not a setting, because nodes that differed in it would hear each other in one direction only.
 pub const SWIM_PACKET_BYTES: usize = 1100;
-/// Queued membership messages: a few for every node. Beyond this the oldest is dropped, as a network would drop it.
+/// Queued membership messages: a few for every node. Beyond this the oldest is dropped, as a
+/// network would drop it.
 pub const MEMBER_MESSAGES_WAITING_MAX: usize = 4 * NODES_MAX;
-/// How long a node must be away before it counts as gone for good without explicit confirmation. It is longer than a
-/// reboot with updates or a file system check, and than it takes to plug the machine in again.
+/// How long a node must be away before it counts as gone for good without explicit confirmation. It
+/// is longer than a reboot with updates or a file system check, and than it takes to plug the
+/// machine in again.
 pub const GONE_AFTER: Duration = Duration::from_secs(3600);
 
-/// Characters of a join token: enough for the most addresses of a node, each of maximum length, in base64.
+/// Characters of a join token: enough for the most addresses of a node, each of maximum length, in
+/// base64.
 pub const JOIN_TOKEN_CHARS_MAX: usize = 4096;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::limits::MERGED_BYTES_MAX;
 
-/// How long an owner may take to answer a request of the data path: longer than a slow sync, shorter than a client's
-/// request.
+/// How long an owner may take to answer a request of the data path: longer than a slow sync,
+/// shorter than a client's request.
 pub const ANSWER_BUDGET: Duration = Duration::from_secs(2);
 /// Hints delivered to one node at a time, beside the requests of devices.
 pub const HINTS_AT_ONCE: usize = 128;
@@ -17,22 +17,24 @@ pub const HANDOFFS_AT_ONCE: usize = 4;
 pub const REPORT_AGAIN: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// Bytes per second that arrive for one partition. It is a fraction of what a disk and a link can do, so that devices
-/// have priority.
+/// Bytes per second that arrive for one partition. It is a fraction of what a disk and a link can
+/// do, so that devices have priority.
 pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
-/// Bytes of a frame from an unauthenticated sender: a join request with a certificate's worth of text.
+/// Bytes of a frame from an unauthenticated sender: a join request with a certificate's worth of
+/// text.
 pub const GUEST_FRAME_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of a frame between admitted nodes: the largest value with the contexts of its siblings. Nearly every message
-/// fits.
+/// Bytes of a frame between admitted nodes: the largest value with the contexts of its siblings.
+/// Nearly every message fits.
 pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Bytes of a message of several frames: the largest possible object and its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 1024 * 1024;
-/// Bytes of a frame's body that are allocated at once. More follows only as data arrives, so a claimed length costs
-/// nothing.
+/// Bytes of a frame's body that are allocated at once. More follows only as data arrives, so a
+/// claimed length costs nothing.
 pub const FRAME_STEP_BYTES: usize = 64 * 1024;
 
-/// Nodes that a node keeps connections to: far above any site of today, and each is eight connections.
+/// Nodes that a node keeps connections to: far above any site of today, and each is eight
+/// connections.
 pub const PEERS_MAX: usize = 64;
 /// Bytes of one address that a peer announces: the longest host name and a port.
 pub const PEER_ADDRESS_BYTES_MAX: usize = 260;

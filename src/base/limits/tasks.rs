@@ -7,22 +7,25 @@ use std::time::Duration;
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The pause between a failed first try and the second.
 pub const TASK_RETRY_MS: u64 = 2000;
-/// How often a node with tasks checks for work. It is short compared with the two seconds that a takeover may add to
-/// the patience.
+/// How often a node with tasks checks for work. It is short compared with the two seconds that a
+/// takeover may add to the patience.
 pub const TASK_POLL: Duration = Duration::from_millis(100);
 /// The longest time between two requests for a task, so that a corrected clock takes effect.
 pub const TASK_ASK_MS_MAX: u64 = 5000;
 
 /// How long the ledger keeps a row: a year, and a month to look at it.
 pub const LEDGER_TTL_MS: u64 = 400 * 86_400_000;
-/// Rows of a task that stay in the control state, where a node without a quorum can still show them.
+/// Rows of a task that stay in the control state, where a node without a quorum can still show
+/// them.
 pub const LEDGER_ROWS_KEPT: usize = 5;
 
 /// The patience of a program; the shortest outlasts an election.
 pub const TIMEOUT_MS: RangeInclusive<u64> = 3000..=3_600_000;
 /// The patience of a program that names none: it outlasts the restart of its node.
 pub const TIMEOUT_MS_DEFAULT: u64 = 10_000;
-/// The patience of a node that calls a program. With an election it stays within the seven seconds of a takeover.
+/// The patience of a node that calls a program. With an election it stays within the seven seconds
+/// of a takeover.
 pub const NODE_TIMEOUT_MS: u64 = 4000;
-/// How long a failed try stays open for the `Retry-After` of its server. Its failure shows only afterwards.
+/// How long a failed try stays open for the `Retry-After` of its server. Its failure shows only
+/// afterwards.
 pub const TASK_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

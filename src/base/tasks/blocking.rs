@@ -1,7 +1,8 @@
 //! The threads for blocking work.
 //!
-//! tokio gives work to its idle threads in turn, so a steady trickle keeps every thread that a burst has started, each with its
-//! stack and its allocator cache. Here the thread that became idle last gets the work, and the others end.
+//! tokio gives work to its idle threads in turn, so a steady trickle keeps every thread that a
+//! burst has started, each with its stack and its allocator cache. Here the thread that became idle
+//! last gets the work, and the others end.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,7 +16,8 @@ use tokio::sync::oneshot;
 
 use crate::{allocator, tasks};
 
-/// More than the permits for lists, rows, searches and long jobs add up to, so that short work always finds a thread.
+/// More than the permits for lists, rows, searches and long jobs add up to, so that short work
+/// always finds a thread.
 const THREADS_MAX: usize = 128;
 /// Longer than the period of the frequent checks, so that they start no threads.
 const IDLE_MAX: Duration = Duration::from_millis(1200);
@@ -31,7 +33,8 @@ pub fn begin(runtime: Handle) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of tokio's.
+/// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of
+/// tokio's.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
     submit(Box::new(move || {
@@ -95,7 +98,8 @@ impl Pool {
         if let Some(wake) = state.idle.pop() {
             wake.notify_one();
         } else if state.threads < THREADS_MAX {
-            // The job then waits for a busy thread. The alarm `threads_used_up` reports the refusal.
+            // The job then waits for a busy thread. The alarm `threads_used_up` reports the
+            // refusal.
             let _refused = self.add_thread(&mut state);
         }
     }

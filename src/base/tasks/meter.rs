@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 
 use crate::tasks::Counted;
 
-/// A boxed task. The runtime's task code is compiled once per future type, and without boxing it would be a twelfth of
-/// the program.
+/// A boxed task. The runtime's task code is compiled once per future type, and without boxing it
+/// would be a twelfth of the program.
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 pub struct Metered<T> {

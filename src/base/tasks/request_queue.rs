@@ -1,8 +1,9 @@
 //! Runs the tasks of requests one after the other, for as long as one core can do their work.
 //!
-//! tokio wakes a second thread whenever two tasks are ready. A request's task runs for microseconds, so the wake-up and the
-//! moves between the cores' caches cost more than they gain. Here one tokio task runs all that are ready. When they need
-//! nearly all of its time, or one of them blocks, each poll becomes a tokio task, and all cores take part.
+//! tokio wakes a second thread whenever two tasks are ready. A request's task runs for
+//! microseconds, so the wake-up and the moves between the cores' caches cost more than they gain.
+//! Here one tokio task runs all that are ready. When they need nearly all of its time, or one of
+//! them blocks, each poll becomes a tokio task, and all cores take part.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,8 @@ use crate::time;
 
 /// The share of one thread's time that the polls may take.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// How much work beyond that share they may do before they are spread. A longer poll counts as blocked.
+/// How much work beyond that share they may do before they are spread. A longer poll counts as
+/// blocked.
 const EXCESS_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
@@ -30,7 +32,8 @@ struct RequestQueue {
     runtime: Handle,
     began: Instant,
     ready: Mutex<Ready>,
-    /// When the polls so far would end if they got only their share of one thread. In nanoseconds since `began`.
+    /// When the polls so far would end if they got only their share of one thread. In nanoseconds
+    /// since `began`.
     busy_until_ns: AtomicU64,
 }
 
@@ -46,7 +49,8 @@ pub fn begin() {
     OF_PROCESS.get_or_init(RequestQueue::new);
 }
 
-/// Drops the tasks that the end of the runtime has woken, so that no thread waits for their answers.
+/// Drops the tasks that the end of the runtime has woken, so that no thread waits for their
+/// answers.
 pub fn end() {
     while let Some(task) = OF_PROCESS.get().and_then(|queue| queue.next(0)) {
         drop(task);
@@ -63,7 +67,8 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Lets the tasks run that were ready when the caller was woken. The queue has run them already, but tokio runs the newest first.
+/// Lets the tasks run that were ready when the caller was woken. The queue has run them already,
+/// but tokio runs the newest first.
 pub async fn after_ready_tasks() {
     if OF_PROCESS
         .get()

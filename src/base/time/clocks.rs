@@ -1,4 +1,5 @@
-//! One type of timestamp per clock. Formats, atomics and the pure cores take bare milliseconds instead.
+//! One type of timestamp per clock. Formats, atomics and the pure cores take bare milliseconds
+//! instead.
 
 use std::marker::PhantomData;
 use std::ops::{Add, Sub};
@@ -11,11 +12,14 @@ use super::{millis, moved_ms, rfc3339, system_ms};
 
 /// Time since 1970 by this machine's wall clock, which can jump. A clock before 1970 reads as zero.
 pub type WallTime = Timestamp<Wall>;
-/// Monotonic time since about 1970: [`SteadyTime::origin`] plus the [`Uptime`]. Each process has its own.
+/// Monotonic time since about 1970: [`SteadyTime::origin`] plus the [`Uptime`]. Each process has
+/// its own.
 pub type SteadyTime = Timestamp<Steady>;
-/// Monotonic time since this process first read this clock or [`SteadyTime`]. It runs while the machine sleeps.
+/// Monotonic time since this process first read this clock or [`SteadyTime`]. It runs while the
+/// machine sleeps.
 pub type Uptime = Timestamp<Process>;
-/// Monotonic time since boot, the same for all processes of a machine. It runs while the machine sleeps.
+/// Monotonic time since boot, the same for all processes of a machine. It runs while the machine
+/// sleeps.
 pub type BootTime = Timestamp<Boot>;
 
 /// The instant at which [`Uptime`] is zero.
@@ -73,7 +77,8 @@ impl Clock for Boot {
     }
 }
 
-/// An instant on the clock `C`, in whole milliseconds. Arithmetic saturates and rounds durations down.
+/// An instant on the clock `C`, in whole milliseconds. Arithmetic saturates and rounds durations
+/// down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp<C>(u64, PhantomData<C>);
 

@@ -10,7 +10,8 @@ use tokio::time::sleep;
 
 use ringfort_base::time;
 
-/// How long killed processes get to end. One that belongs to another user or hangs in the kernel may never do so.
+/// How long killed processes get to end. One that belongs to another user or hangs in the kernel
+/// may never do so.
 const KILL_WAIT: Duration = Duration::from_secs(5);
 const KILL_EVERY: Duration = Duration::from_millis(10);
 
@@ -52,7 +53,8 @@ pub(super) fn signal_all(signal: Signal) {
     }
 }
 
-/// Kills descendants until the kernel reports that no child is left: one pass would miss a process that forks meanwhile.
+/// Kills descendants until the kernel reports that no child is left: one pass would miss a process
+/// that forks meanwhile.
 pub(super) async fn kill_all() -> io::Result<()> {
     let began = time::mono();
     while reap(|_, _| ()) {
@@ -72,7 +74,8 @@ pub(super) async fn kill_all() -> io::Result<()> {
     Ok(())
 }
 
-/// Parents come before their children, so that a shell is dead before it can react to the death of its child.
+/// Parents come before their children, so that a shell is dead before it can react to the death of
+/// its child.
 fn list() -> io::Result<Vec<Process>> {
     let own = rustix::process::getpid();
     if !fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == own.to_string().as_str()) {

@@ -1,6 +1,7 @@
-//! The *guard* is a process between `ringfort alone` and its command. It adopts the command's orphans, and kills all its
-//! descendants when the lease ends or its socket closes. So they end in time even when `alone` is killed or stopped. If the
-//! guard is killed, `alone` kills them. If both are killed at once, the kernel kills only the command.
+//! The *guard* is a process between `ringfort alone` and its command. It adopts the command's
+//! orphans, and kills all its descendants when the lease ends or its socket closes. So they end in
+//! time even when `alone` is killed or stopped. If the guard is killed, `alone` kills them. If both
+//! are killed at once, the kernel kills only the command.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
@@ -29,7 +30,8 @@ use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
-/// Says what a copy of this program is: [`GUARD`], or the id of the process that it becomes the command for.
+/// Says what a copy of this program is: [`GUARD`], or the id of the process that it becomes the
+/// command for.
 const ROLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD: &str = "guard";
 
@@ -83,11 +85,13 @@ impl Channel {
 }
 
 pub(super) struct Guard {
-    /// Leads the command's process group. Not waited for before that is killed, so its id cannot go to another process.
+    /// Leads the command's process group. Not waited for before that is killed, so its id cannot go
+    /// to another process.
     process: Child,
     channel: Channel,
     until: BootTime,
-    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. It must not kill those.
+    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. It must not
+    /// kill those.
     is_only_child: bool,
 }
 
@@ -176,7 +180,8 @@ impl Guard {
         })
     }
 
-    /// After the end of the command, waits until its descendants have ended too or the lease is over.
+    /// After the end of the command, waits until its descendants have ended too or the lease is
+    /// over.
     pub(super) async fn await_descendants(&mut self) {
         while BootTime::now() < self.until
             && timeout(TASK_POLL / 2, self.channel.receive::<Event>())
@@ -212,7 +217,8 @@ impl Guard {
     }
 }
 
-/// The socket takes the place of the guard's standard input, so the command's input travels through it as a descriptor.
+/// The socket takes the place of the guard's standard input, so the command's input travels through
+/// it as a descriptor.
 fn send_input(socket: impl AsFd) -> io::Result<()> {
     let input = io::stdin();
     let descriptors = [input.as_fd()];

@@ -1,5 +1,5 @@
-//! Passes a command's output on, and keeps its end for the ledger. Threads do the copying, so that a slow reader delays the
-//! command and never the lease.
+//! Passes a command's output on, and keeps its end for the ledger. Threads do the copying, so that
+//! a slow reader delays the command and never the lease.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, PipeWriter, Read, Write};
@@ -46,7 +46,8 @@ impl Tail {
         let identity = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
         let is_one_file = identity(&output)? == identity(&errors)?;
         let to_errors = tail.copy_to(errors, alive.clone())?;
-        // Most programs hold their output back when it is no terminal. One pipe for one file keeps the order of lines.
+        // Most programs hold their output back when it is no terminal. One pipe for one file keeps
+        // the order of lines.
         if !output.is_terminal() {
             command.stdout(if is_one_file {
                 to_errors.try_clone()?
@@ -90,7 +91,8 @@ impl Tail {
         Ok(pipe)
     }
 
-    /// After the command has ended, waits until its output is passed on. It does not wait for a stranger that holds a pipe.
+    /// After the command has ended, waits until its output is passed on. It does not wait for a
+    /// stranger that holds a pipe.
     pub(super) async fn drain(&mut self) {
         let mut idle_looks = 0;
         while idle_looks < 3

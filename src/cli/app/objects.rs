@@ -29,13 +29,14 @@ pub struct CallArguments {
     /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
     #[arg(allow_negative_numbers = true)]
     argument: Option<String>,
-    /// An idempotency key; repeating the call returns the first result, and another argument is refused
+    /// An idempotency key; repeating the call returns the first result, and another argument is
+    /// refused
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
 }
 
-/// Prints a response. JSON output is passed through as text, because an object's state can be nested too deeply for
-/// `serde_json::Value`, or contain strings that it rejects.
+/// Prints a response. JSON output is passed through as text, because an object's state can be
+/// nested too deeply for `serde_json::Value`, or contain strings that it rejects.
 async fn print<T: DeserializeOwned>(
     response: Answer,
     as_json: bool,

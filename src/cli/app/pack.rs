@@ -1,4 +1,5 @@
-//! Turns an app's directory into a package. The code is bundled with esbuild if the project has it installed.
+//! Turns an app's directory into a package. The code is bundled with esbuild if the project has it
+//! installed.
 
 mod pages;
 
@@ -21,8 +22,8 @@ use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
-/// The source map omits the vendor's source text. Non-ASCII characters stay unescaped, so that the redaction of reports
-/// can find string literals in the code.
+/// The source map omits the vendor's source text. Non-ASCII characters stay unescaped, so that the
+/// redaction of reports can find string literals in the code.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -201,8 +202,8 @@ fn assemble(
     setup::check(&package).map(|()| package).map_err(bad_data)
 }
 
-/// Finds esbuild in the app's directory or its workspace. Anybody can write to a parent such as /tmp, so a parent
-/// counts only if it is a workspace with the same owner.
+/// Finds esbuild in the app's directory or its workspace. Anybody can write to a parent such as
+/// /tmp, so a parent counts only if it is a workspace with the same owner.
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
     let owner = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
@@ -232,7 +233,8 @@ fn is_workspace(dir: &Path) -> bool {
         || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
-/// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and any source map.
+/// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and
+/// any source map.
 fn build_code_entries(
     dir: &Path,
     main: &str,

@@ -148,10 +148,11 @@ async fn run_one(
     Ok(result)
 }
 
-/// The files of Vitest, Jest and Node have the same suffixes, but register their tests by calls. They cannot be loaded
-/// to find that out, because they import their runner.
+/// The files of Vitest, Jest and Node have the same suffixes, but register their tests by calls.
+/// They cannot be loaded to find that out, because they import their runner.
 fn is_of_another_runner(path: &Path) -> io::Result<bool> {
-    // Without the zero bytes, a file in UTF-16 is taken too, and gets the error that names its encoding.
+    // Without the zero bytes, a file in UTF-16 is taken too, and gets the error that names its
+    // encoding.
     let code = String::from_utf8_lossy(&std::fs::read(path)?).replace('\0', "");
     let registers_test = |line: &str| {
         let callee = line.split(['(', '.']).next().unwrap_or_default();

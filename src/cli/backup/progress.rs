@@ -1,5 +1,5 @@
-//! Shows how far a backup or a restore is. Only the node knows, because the file's size and content are hidden from the
-//! command. So it is polled beside the transfer.
+//! Shows how far a backup or a restore is. Only the node knows, because the file's size and content
+//! are hidden from the command. So it is polled beside the transfer.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! `ringfort bundle summary FILE`: extracts a site's summary from a bundle or a mail's attachment, for the hub.
+//! `ringfort bundle summary FILE`: extracts a site's summary from a bundle or a mail's attachment,
+//! for the hub.
 
 use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! `ringfort dev --app DIR` applies the directory after each change, and prints the app's log and tokens for its fleets.
+//! `ringfort dev --app DIR` applies the directory after each change, and prints the app's log and
+//! tokens for its fleets.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! What a node of `ringfort dev` prints goes into a file beside its data directory, and to the terminal where that is wanted. A
-//! full file becomes the older one of two: a trial may run for days. The node's own log, which `ringfort logs` reads, has more.
+//! What a node of `ringfort dev` prints goes into a file beside its data directory, and to the
+//! terminal where that is wanted. A full file becomes the older one of two: a trial may run for
+//! days. The node's own log, which `ringfort logs` reads, has more.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,10 +17,12 @@ use tokio::task::JoinHandle;
 use crate::output;
 use ringfort_runtime::worker;
 
-/// Bytes of each of the two files into which `ringfort dev` puts what one node prints: days of a node at rest.
+/// Bytes of each of the two files into which `ringfort dev` puts what one node prints: days of a
+/// node at rest.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// How long the last lines of a node that has ended are waited for: what it started itself may still hold its end open.
+/// How long the last lines of a node that has ended are waited for: what it started itself may
+/// still hold its end open.
 const LAST_LINES: Duration = Duration::from_secs(1);
 /// How every command begins the line that says why it failed.
 const FAILURE: &str = "ringfort: ";

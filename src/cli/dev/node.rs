@@ -29,8 +29,8 @@ use ringfort_store::data_dir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two questions whether it is.
 const READY_POLL: Duration = Duration::from_millis(10);
-/// Setting this to 0 turns the default backups off. Unlike `backup_dir = "off"`, it still lets a developer try out
-/// `backup_dir`.
+/// Setting this to 0 turns the default backups off. Unlike `backup_dir = "off"`, it still lets a
+/// developer try out `backup_dir`.
 const BACKUP_SPACE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One of the nodes.
@@ -96,7 +96,8 @@ impl DevNode {
             "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n"
         );
 
-        // The node has already opened this port, and `WebPort` must not take it for another program's.
+        // The node has already opened this port, and `WebPort` must not take it for another
+        // program's.
         let file = self.data.join(config::FILE);
         let before = std::fs::read_to_string(&file).unwrap_or_default();
         let web_port = before
@@ -320,7 +321,8 @@ async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failur
     }
 }
 
-/// Whether the node that answers is ready, and the one that we started: another one on the same data answers too.
+/// Whether the node that answers is ready, and the one that we started: another one on the same
+/// data answers too.
 async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
     local
         .send(Method::GET, "/readyz", &[], full_body(""))

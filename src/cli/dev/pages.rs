@@ -1,5 +1,5 @@
-//! Gives each node of `ringfort dev` a port for the app's pages. The nodes share one address, so the cluster's setting
-//! cannot do that.
+//! Gives each node of `ringfort dev` a port for the app's pages. The nodes share one address, so
+//! the cluster's setting cannot do that.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -34,7 +34,8 @@ impl WebPort {
         let failed = |error| Failure::io(self.config_file.display(), &error);
         let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
 
-        // After a restart, the node itself holds the port. It reports its URL only once it has loaded the app.
+        // After a restart, the node itself holds the port. It reports its URL only once it has
+        // loaded the app.
         let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok()
             || (is_configured && patiently(|| url(&self.node)).await.is_ok());

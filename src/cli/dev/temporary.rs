@@ -1,4 +1,5 @@
-//! A lone node with one app, for one test of `ringfort app test`. Dropping it leaves nothing behind.
+//! A lone node with one app, for one test of `ringfort app test`. Dropping it leaves nothing
+//! behind.
 
 use std::path::Path;
 

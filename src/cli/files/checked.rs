@@ -1,7 +1,8 @@
-//! Reads a file for an upload, and fails before its last bytes if the file was overwritten meanwhile.
+//! Reads a file for an upload, and fails before its last bytes if the file was overwritten
+//! meanwhile.
 //!
-//! A node would store the mix of old and new bytes under a valid digest. Appending is harmless, because the upload ends
-//! at the length that the file had at its start.
+//! A node would store the mix of old and new bytes under a valid digest. Appending is harmless,
+//! because the upload ends at the length that the file had at its start.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};

@@ -1,5 +1,5 @@
-//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. An interrupted
-//! download resumes in the same run or in the next.
+//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. An
+//! interrupted download resumes in the same run or in the next.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -116,7 +116,8 @@ impl<'d> Download<'d> {
                 Err(failure) => failure,
             };
 
-            // Retry an unreachable node only if it has responded before, so that a wrong address fails at once.
+            // Retry an unreachable node only if it has responded before, so that a wrong address
+            // fails at once.
             if !(failure.exit == Exit::TryAgain
                 || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some()))
             {

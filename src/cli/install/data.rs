@@ -1,5 +1,6 @@
-//! What `install` and `uninstall` do in the data directory. They run as root, and the service's user can put a link in the
-//! place of anything there, at any moment. So nothing here follows a link below that directory.
+//! What `install` and `uninstall` do in the data directory. They run as root, and the service's
+//! user can put a link in the place of anything there, at any moment. So nothing here follows a
+//! link below that directory.
 
 use std::ffi::CStr;
 use std::io::Write;
@@ -15,7 +16,8 @@ use rustix::io::Errno;
 use crate::output;
 use ringfort_config as config;
 
-/// Makes the data directory, stores the join token there, and gives everything to the service's user and group.
+/// Makes the data directory, stores the join token there, and gives everything to the service's
+/// user and group.
 pub(super) fn prepare(
     data: &Path,
     join: Option<&str>,
@@ -39,8 +41,9 @@ pub(super) fn prepare(
     )
 }
 
-/// Moves the configuration to the data, and closes the directory to a later user with the service's number. The contents
-/// keep their owner: if they became root's, root would trust programs and links that the service left there.
+/// Moves the configuration to the data, and closes the directory to a later user with the service's
+/// number. The contents keep their owner: if they became root's, root would trust programs and
+/// links that the service left there.
 pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
     chown(data, Some(0), Some(0))?;
     fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
@@ -51,7 +54,8 @@ pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// When the node got the certificate of its cluster. It changes with a join, and needs no file of the service to be opened.
+/// When the node got the certificate of its cluster. It changes with a join, and needs no file of
+/// the service to be opened.
 pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
     data.join("identity/ca.pem")
         .symlink_metadata()
@@ -73,7 +77,8 @@ fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::rename(new, file)
 }
 
-/// Changes the owner of an entry and of all below it. Works on descriptors, because a path can change its meaning.
+/// Changes the owner of an entry and of all below it. Works on descriptors, because a path can
+/// change its meaning.
 fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
     let entry = match openat(
         parent,

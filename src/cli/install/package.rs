@@ -1,5 +1,6 @@
-//! `ringfort install` where the Debian package is installed. The program and the unit are the package's: a second copy
-//! would hide them, and upgrades of the package would no longer count. So it only configures.
+//! `ringfort install` where the Debian package is installed. The program and the unit are the
+//! package's: a second copy would hide them, and upgrades of the package would no longer count. So
+//! it only configures.
 
 use std::fs;
 use std::path::Path;

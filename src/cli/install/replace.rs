@@ -1,9 +1,11 @@
-//! `ringfort replace-program ARCHIVE KEYS` replaces the installed program by the one in a signed release. The unit
-//! `ringfort-update.service` runs it as root. Updates do not rewrite that unit, so this command line must stay.
+//! `ringfort replace-program ARCHIVE KEYS` replaces the installed program by the one in a signed
+//! release. The unit `ringfort-update.service` runs it as root. Updates do not rewrite that unit,
+//! so this command line must stay.
 //!
-//! The service's user chooses the archive, and can change it at any moment. So root verifies a private copy, against the
-//! built-in keys and those in a directory of its own, and takes only a newer release. One rename installs the program
-//! after it is on disk, so a power cut leaves the old or the new one.
+//! The service's user chooses the archive, and can change it at any moment. So root verifies a
+//! private copy, against the built-in keys and those in a directory of its own, and takes only a
+//! newer release. One rename installs the program after it is on disk, so a power cut leaves the
+//! old or the new one.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -44,7 +46,8 @@ const PACKAGED_FILES: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// Also leaves the cause of a failure in the unit's runtime directory, where the service reads it for its alarm.
+/// Also leaves the cause of a failure in the unit's runtime directory, where the service reads it
+/// for its alarm.
 pub fn run(archive: &Path, keys: &Path) -> Done {
     let replaced = replace_program(archive, keys);
 
@@ -137,7 +140,8 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
     Ok(keys)
 }
 
-/// Fails if another user than root or the caller can change this file, or the entries of this directory.
+/// Fails if another user than root or the caller can change this file, or the entries of this
+/// directory.
 fn check_protected(path: &Path) -> Done {
     const STICKY: u32 = 0o1000;
 
@@ -185,7 +189,8 @@ fn rename_durably(new: &Path, installed: &Path) -> io::Result<()> {
     File::open(installed.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
 }
 
-/// Rewrites the manual page and the completions that the installation has. The program does not depend on them.
+/// Rewrites the manual page and the completions that the installation has. The program does not
+/// depend on them.
 fn refresh_generated_files(installed: &Path, new: &Path) {
     let [(_, bash), (_, zsh), (_, fish)] = SHELLS;
     let paths = match installed.to_str() {

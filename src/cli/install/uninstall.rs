@@ -1,4 +1,5 @@
-//! `ringfort uninstall`: what [`super::install`] made goes, the data stays unless somebody names the machine.
+//! `ringfort uninstall`: what [`super::install`] made goes, the data stays unless somebody names
+//! the machine.
 
 use std::fs;
 use std::path::Path;
@@ -72,7 +73,8 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
     Ok(())
 }
 
-/// The user, the data and the configuration are the package's. Only the files of an earlier installation go.
+/// The user, the data and the configuration are the package's. Only the files of an earlier
+/// installation go.
 fn uncover_package(options: &UninstallArguments) -> Done {
     let Some(list) = fs::read_to_string(LIST).ok().filter(|_| !options.purge) else {
         let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \

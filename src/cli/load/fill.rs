@@ -1,4 +1,5 @@
-//! A value for every device before the run, so that reads find one: one import, written as it is sent.
+//! A value for every device before the run, so that reads find one: one import, written as it is
+//! sent.
 
 use std::io;
 

@@ -45,7 +45,8 @@ impl Fleet {
         Ok(Self { name, factory })
     }
 
-    /// Signed anew for each request, so that a device costs no memory here. Ed25519 gives the same token each time.
+    /// Signed anew for each request, so that a device costs no memory here. Ed25519 gives the same
+    /// token each time.
     pub fn bearer(&self, device: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",

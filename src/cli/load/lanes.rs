@@ -1,7 +1,7 @@
-//! Connections that work off the schedule. A lane that is free takes the next request, waits until it is due, sends it
-//! and waits for the answer. While all lanes wait, requests that fall due stay in the schedule; whoever takes them later
-//! still counts from when they were due. So a node that stands still is seen by every request it keeps waiting, not
-//! only by the one it was working on.
+//! Connections that work off the schedule. A lane that is free takes the next request, waits until
+//! it is due, sends it and waits for the answer. While all lanes wait, requests that fall due stay
+//! in the schedule; whoever takes them later still counts from when they were due. So a node that
+//! stands still is seen by every request it keeps waiting, not only by the one it was working on.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -20,7 +20,8 @@ use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
 use ringfort_base::time;
 use ringfort_net::client::full_body;
 
-/// Before a lane without a connection tries again: a node that restarts is met soon and not hammered.
+/// Before a lane without a connection tries again: a node that restarts is met soon and not
+/// hammered.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);
 
 /// What lanes send.
@@ -181,7 +182,8 @@ impl<'a> Run<'a> {
         tally
     }
 
-    /// The next request; `None` where the run is over. What is still overdue then stays in the schedule.
+    /// The next request; `None` where the run is over. What is still overdue then stays in the
+    /// schedule.
     fn take(&self) -> Option<Arrival> {
         let now = self.elapsed();
         if now >= self.length {
@@ -313,8 +315,8 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// What a device does that takes a machine's word: it goes to the first of those that it is told of, but not where it
-    /// would be heard by others.
+    /// What a device does that takes a machine's word: it goes to the first of those that it is
+    /// told of, but not where it would be heard by others.
     fn after(&self, answer: &Answer) -> After {
         let told = answer
             .header("ringfort-nodes")

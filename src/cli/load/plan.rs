@@ -1,7 +1,8 @@
-//! The schedule of a load run: when which device asks for what. Pure; the same seed gives the same schedule.
+//! The schedule of a load run: when which device asks for what. Pure; the same seed gives the same
+//! schedule.
 //!
-//! Arrivals are a Poisson process, because that is what many devices that know nothing of each other add up to. Devices
-//! are drawn evenly: each reports as often as the next.
+//! Arrivals are a Poisson process, because that is what many devices that know nothing of each
+//! other add up to. Devices are drawn evenly: each reports as often as the next.
 
 use std::time::Duration;
 
@@ -128,7 +129,8 @@ impl Plan {
 struct Random(SplitMix64);
 
 impl Random {
-    /// A number below `bound`, evenly (Lemire 2019, without the last correction: 2⁻²⁴ at a trillion).
+    /// A number below `bound`, evenly (Lemire 2019, without the last correction: 2⁻²⁴ at a
+    /// trillion).
     fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.0.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or(0)

@@ -1,5 +1,5 @@
-//! What a load run measured: latencies of what was answered, counts of everything else. Nothing due is left out: it was
-//! answered, it failed, it is unanswered, or it was missed.
+//! What a load run measured: latencies of what was answered, counts of everything else. Nothing due
+//! is left out: it was answered, it failed, it is unanswered, or it was missed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,10 +11,12 @@ use serde_json::{Value, json};
 use crate::load::plan::Operation;
 use crate::output::Failure;
 
-/// The largest latency a load run tells from larger ones: a request that was due an hour ago is late enough.
+/// The largest latency a load run tells from larger ones: a request that was due an hour ago is
+/// late enough.
 const LOAD_LATENCY_MAX: Duration = Duration::from_secs(3600);
 
-/// The percentiles that are shown: where most are, and what a device meets once in a hundred and in a thousand times.
+/// The percentiles that are shown: where most are, and what a device meets once in a hundred and in
+/// a thousand times.
 const PERCENTILES: [(&str, f64); 4] =
     [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
 

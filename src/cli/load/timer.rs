@@ -1,5 +1,5 @@
-//! Waits until an instant, to some ten microseconds: tokio's timers round up to a millisecond, which would be most of
-//! the latency measured.
+//! Waits until an instant, to some ten microseconds: tokio's timers round up to a millisecond,
+//! which would be most of the latency measured.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -4,8 +4,9 @@ use std::fmt::Display;
 
 use ringfort_observe::logline::text;
 
-/// Escapes control characters and invisible ones, except line ends and tabs. The escapes are those of JSON, so a JSON document
-/// keeps its meaning: `serde_json` leaves C1 controls and direction marks raw.
+/// Escapes control characters and invisible ones, except line ends and tabs. The escapes are those
+/// of JSON, so a JSON document keeps its meaning: `serde_json` leaves C1 controls and direction
+/// marks raw.
 pub(super) fn lines(text: impl Display) -> String {
     let text = text.to_string();
     let mut shown = String::with_capacity(text.len());

@@ -1,4 +1,5 @@
-//! `ringfort queue work NAME -- COMMAND`: takes one job at a time, runs the command, and extends the lease meanwhile.
+//! `ringfort queue work NAME -- COMMAND`: takes one job at a time, runs the command, and extends
+//! the lease meanwhile.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -54,13 +55,15 @@ pub struct WorkArguments {
     /// End when no job is ready, or no machine responds
     #[arg(long)]
     until_empty: bool,
-    /// Runs with RINGFORT_JOB_ID, RINGFORT_JOB_GROUP and RINGFORT_JOB_TRY. Exit status 0 means done, and 65 dead
+    /// Runs with RINGFORT_JOB_ID, RINGFORT_JOB_GROUP and RINGFORT_JOB_TRY. Exit status 0 means
+    /// done, and 65 dead
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 struct Worker<'w> {
-    /// Creates a client. It is called for each request, because at boot this service may start before Ringfort.
+    /// Creates a client. It is called for each request, because at boot this service may start
+    /// before Ringfort.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     last_message: RefCell<String>,
@@ -145,7 +148,8 @@ pub(super) async fn run(
 
     let mut failures = 0;
     while !stop_signals.has_received_one() {
-        // The boot clock keeps running while the machine is suspended, as do the job's lease and TTL.
+        // The boot clock keeps running while the machine is suspended, as do the job's lease and
+        // TTL.
         let sent = BootTime::now();
         let taken = tokio::select! {
             biased;
@@ -178,7 +182,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Checks that the program is executable before any job is taken, so that a typo does not use up tries.
+/// Checks that the program is executable before any job is taken, so that a typo does not use up
+/// tries.
 fn check_program(command: &[OsString]) -> Done {
     let program = command.first().cloned().unwrap_or_default();
     let is_a_path = program.as_encoded_bytes().contains(&b'/');
@@ -214,7 +219,8 @@ async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8
     }
 }
 
-/// Builds a job's error text from the command's output and the reason. Truncates from the front, so the reason is kept.
+/// Builds a job's error text from the command's output and the reason. Truncates from the front, so
+/// the reason is kept.
 fn error_text(output: &[u8], reason: &str) -> String {
     let error = format!("{} ({reason})", crate::alone::tail::plain(output));
     error
@@ -313,8 +319,8 @@ impl Worker<'_> {
         .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
-    /// Posts a job update to the endpoint `suffix`, and retries temporary failures until `deadline`. Returns the start
-    /// time of the successful attempt.
+    /// Posts a job update to the endpoint `suffix`, and retries temporary failures until
+    /// `deadline`. Returns the start time of the successful attempt.
     async fn report(
         &self,
         suffix: &str,
@@ -357,7 +363,8 @@ impl Worker<'_> {
         }
     }
 
-    /// Posts a report that also asks for the next job. It is sent only once, because a lost response may hold a job.
+    /// Posts a report that also asks for the next job. It is sent only once, because a lost
+    /// response may hold a job.
     async fn report_and_take(
         &self,
         suffix: &str,
@@ -384,8 +391,8 @@ impl Worker<'_> {
             .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
-    /// Renews the lease periodically. Returns only when the lease is lost or is about to expire. `left` is how long it
-    /// is certain to last, which is little after a slow response.
+    /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
+    /// `left` is how long it is certain to last, which is little after a slow response.
     async fn keep_lease(&self, receipt: &str, mut left: Duration) -> Failure {
         let extension = json!(LeaseExtension {
             receipt: receipt.to_owned(),
@@ -424,8 +431,8 @@ impl Worker<'_> {
             .spawn()
     }
 
-    /// Waits for the command while renewing its lease. Kills its process group if the lease is lost, the timeout
-    /// passes, or a second stop signal arrives.
+    /// Waits for the command while renewing its lease. Kills its process group if the lease is
+    /// lost, the timeout passes, or a second stop signal arrives.
     async fn supervise(
         &self,
         child: &mut Child,
@@ -526,7 +533,8 @@ impl Worker<'_> {
             .map(|_| None)
     }
 
-    /// Runs the command for one job, and reports the outcome. Returns the next job, if the report has taken one.
+    /// Runs the command for one job, and reports the outcome. Returns the next job, if the report
+    /// has taken one.
     async fn process_job(
         &self,
         job: &JobView,
@@ -546,7 +554,8 @@ impl Worker<'_> {
         let start_within = || job.start_within_ms.map_or(self.lease(), time_left);
         let mut left = start_within().max(time_left(self.options.lease));
 
-        // A TTL may hide how long the lease lasts. Renew it first, rather than kill the command just after its start.
+        // A TTL may hide how long the lease lasts. Renew it first, rather than kill the command
+        // just after its start.
         if !start_within().is_zero() && left < (self.lease() / 2).min(4 * BASE_DELAY) {
             let extension = json!(LeaseExtension {
                 receipt: receipt.clone(),

@@ -1,4 +1,5 @@
-//! `ringfort sink balance`: the counts of each hour, and their comparison with the ids that a receiver has.
+//! `ringfort sink balance`: the counts of each hour, and their comparison with the ids that a
+//! receiver has.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,7 +28,8 @@ const KEPT_MS: u64 = 62 * 86_400_000;
 pub struct BalanceArguments {
     #[command(flatten)]
     sink: Named,
-    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours back; with --have, 62 days]
+    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours back;
+    /// with --have, 62 days]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// The last date or hour [default: now]

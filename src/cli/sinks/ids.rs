@@ -38,8 +38,8 @@ impl IdFile {
         })
     }
 
-    /// A header, its rule and a footer in brackets are skipped. Any other line must be an id, or a file with several
-    /// columns would look as if all ids were missing.
+    /// A header, its rule and a footer in brackets are skipped. Any other line must be an id, or a
+    /// file with several columns would look as if all ids were missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
         let lines = self.text.lines().map(|line| {
             line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')

@@ -1,4 +1,5 @@
-//! `ringfort sink pull`: writes each batch to a file of its own, and confirms it only when that file is durable.
+//! `ringfort sink pull`: writes each batch to a file of its own, and confirms it only when that
+//! file is durable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -111,7 +112,8 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
 }
 
 impl Consumer<'_> {
-    /// An empty batch does not prove it: a copy may be running, or another consumer may hold events and then die.
+    /// An empty batch does not prove it: a copy may be running, or another consumer may hold events
+    /// and then die.
     async fn is_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
@@ -249,7 +251,8 @@ fn make_directory(directory: &Path) -> io::Result<()> {
         .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Readers of `*.ndjson` never see half a file. The random part keeps the names of several processes apart.
+/// Readers of `*.ndjson` never see half a file. The random part keeps the names of several
+/// processes apart.
 fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
     let now = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
     let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);

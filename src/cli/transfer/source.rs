@@ -45,7 +45,8 @@ impl ImportFile {
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = Source::open(&arguments.file)?;
-        // An empty NDJSON file has no rows, as the export of an empty bucket does. An empty JSON file is broken.
+        // An empty NDJSON file has no rows, as the export of an empty bucket does. An empty JSON
+        // file is broken.
         if source.len == Some(0)
             && path
                 .extension()

@@ -1,4 +1,5 @@
-//! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and purged elsewhere.
+//! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and
+//! purged elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,11 +32,12 @@ pub(super) struct Copies {
 }
 
 impl Transfer {
-    /// Replaces each local object that differs from all sources with their merged copies, or removes it if they have none.
-    /// That is one write, so the key survives if a source is lost in the meantime. Returns whether the merge may begin.
+    /// Replaces each local object that differs from all sources with their merged copies, or
+    /// removes it if they have none. That is one write, so the key survives if a source is lost in
+    /// the meantime. Returns whether the merge may begin.
     ///
-    /// It keeps buckets whose acked writes may exist only here. There a deleted value may come back, but no acked value
-    /// is lost.
+    /// It keeps buckets whose acked writes may exist only here. There a deleted value may come
+    /// back, but no acked value is lost.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &Sources,
@@ -153,8 +155,8 @@ impl Transfer {
         worker::block("merging a partition", compare).await
     }
 
-    /// One page from each source. `None` if too few could read it: while a source is down or damaged, this node may have
-    /// the last copy of an acked write.
+    /// One page from each source. `None` if too few could read it: while a source is down or
+    /// damaged, this node may have the last copy of an acked write.
     pub(super) async fn fetch_copies(
         &self,
         sources: &Sources,
@@ -218,7 +220,8 @@ impl Transfer {
         sources.enough(&responded).then_some(copies)
     }
 
-    /// Durably replaces the first keys, until the copies end or the store is busy. Returns their number.
+    /// Durably replaces the first keys, until the copies end or the store is busy. Returns their
+    /// number.
     async fn replace(
         &self,
         keys: &[IndexKey],
@@ -250,8 +253,8 @@ impl Transfer {
     }
 }
 
-/// Drops the keys that this node does not own. No refill covers them, and purges have not waited for these copies. If the
-/// node became their owner again, repairs would spread them.
+/// Drops the keys that this node does not own. No refill covers them, and purges have not waited
+/// for these copies. If the node became their owner again, repairs would spread them.
 pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<(), NodeError> {
     let me = handoff.cluster.who.node;
     for (partition, assignment) in view.state.layout.assignments() {

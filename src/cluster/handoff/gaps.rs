@@ -1,8 +1,10 @@
-//! Refills the gaps of this node's index (`store::gaps`) from the other owners, while the node serves all other keys.
+//! Refills the gaps of this node's index (`store::gaps`) from the other owners, while the node
+//! serves all other keys.
 //!
-//! A lost key takes no part in any quorum here, so nothing changes it meanwhile. As after a larger loss (`durability`), it
-//! comes from N-W+1 other owners, because one of those has every acknowledged write. A bucket with no other owner keeps its gaps
-//! until an operator accepts the loss.
+//! A lost key takes no part in any quorum here, so nothing changes it meanwhile. As after a larger
+//! loss (`durability`), it comes from N-W+1 other owners, because one of those has every
+//! acknowledged write. A bucket with no other owner keeps its gaps until an operator accepts the
+//! loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,7 +66,8 @@ impl Refiller {
         let mut gaps = self.handoff.store.gaps().all();
         gaps.retain(|gap| gap.extent != Extent::Unverified);
 
-        // With an outdated list of buckets, the gap of a new one would be closed as if it had been removed.
+        // With an outdated list of buckets, the gap of a new one would be closed as if it had been
+        // removed.
         self.handoff.control.group.catch_up().await?;
 
         for batch in gaps.chunks(CLOSE_EVERY) {
@@ -132,7 +135,8 @@ impl Refiller {
             return Ok(());
         }
 
-        // A write that this node acknowledged before the loss may still be on its way to the sources.
+        // A write that this node acknowledged before the loss may still be on its way to the
+        // sources.
         tokio::time::sleep(OPERATION_BUDGET).await;
         // An actor must know all that it ever wrote to a key.
         self.handoff.store.renew().await?;

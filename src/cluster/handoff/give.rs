@@ -1,8 +1,9 @@
 //! Serves pages of a partition to its new owner.
 //!
-//! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the first `n` of them. So
-//! the new owner may be a replica of only some buckets, and it gets only those (`Assignment::gives`). It can become a
-//! replica of another bucket only through a new layout transition, in which it requests the pages again.
+//! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
+//! first `n` of them. So the new owner may be a replica of only some buckets, and it gets only
+//! those (`Assignment::gives`). It can become a replica of another bucket only through a new layout
+//! transition, in which it requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -33,16 +34,17 @@ struct ScanRange {
 }
 
 impl Handoff {
-    /// Whether this node may be a source of a partition: it is synced itself, and has durably adopted the partition's
-    /// epoch.
+    /// Whether this node may be a source of a partition: it is synced itself, and has durably
+    /// adopted the partition's epoch.
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
         view.assignment(partition)
             .may_give(self.cluster.who.node, adopted)
     }
 
-    /// Whether this node may serve pages. A node that is marked as having lost data still serves what it has left, for
-    /// a partial refill. That is safe, because a request that assumes the node is synced carries a stale epoch.
+    /// Whether this node may serve pages. A node that is marked as having lost data still serves
+    /// what it has left, for a partial refill. That is safe, because a request that assumes the
+    /// node is synced carries a stale epoch.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)
@@ -51,7 +53,8 @@ impl Handoff {
         }
     }
 
-    /// A page of the objects that `receiver` should have, or of their digests if `with_objects` is false.
+    /// A page of the objects that `receiver` should have, or of their digests if `with_objects` is
+    /// false.
     pub async fn handle_page(
         self: &Arc<Self>,
         view: &View,
@@ -169,7 +172,8 @@ impl Handoff {
 }
 
 impl ScanRange {
-    /// Visits the objects in order. Returns true if `visit` stopped the scan, which means that more remain.
+    /// Visits the objects in order. Returns true if `visit` stopped the scan, which means that more
+    /// remain.
     fn visit(
         &self,
         store: &DiskStore,

@@ -109,7 +109,8 @@ impl Handoff {
     fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> Batch {
         let mut batch = Batch::default();
         for key in keys {
-            // On a restored disk, a key that this node no longer owns may be one that the owners have purged since.
+            // On a restored disk, a key that this node no longer owns may be one that the owners
+            // have purged since.
             let assignment = view.assignment(key.partition());
             let owns = |node| {
                 view.bucket(key.bucket())

@@ -160,8 +160,9 @@ impl Transfer {
         }
     }
 
-    /// Merges the partition from enough of its owners, then marks it synced. Ends early when the sender of `until` is
-    /// dropped. If the assignment changes, a new pull starts and skips what this one fetched.
+    /// Merges the partition from enough of its owners, then marks it synced. Ends early when the
+    /// sender of `until` is dropped. If the assignment changes, a new pull starts and skips what
+    /// this one fetched.
     async fn merge_in_turn(
         self,
         sources: Sources,
@@ -205,7 +206,8 @@ impl Transfer {
             }
         }
 
-        // Writing the marks takes two syncs. Other pulls go on meanwhile, and the next write notes all that have ended.
+        // Writing the marks takes two syncs. Other pulls go on meanwhile, and the next write notes
+        // all that have ended.
         drop(slot);
         let partition = self.partition;
         let purged = self.handoff.store.purged(partition);
@@ -331,8 +333,9 @@ impl Transfer {
         self.handoff.handed_off.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Fetches these keys in as many pages as needed. Each page is durable before the next is requested, so only one is
-    /// in memory. Returns the bytes received, or `None` if the fetch is incomplete.
+    /// Fetches these keys in as many pages as needed. Each page is durable before the next is
+    /// requested, so only one is in memory. Returns the bytes received, or `None` if the fetch is
+    /// incomplete.
     pub async fn fetch(
         &self,
         from: NodeId,
@@ -365,7 +368,8 @@ impl Transfer {
         }
     }
 
-    /// Fails at once if the node was recently silent. Otherwise every partition would wait for its own timeout.
+    /// Fails at once if the node was recently silent. Otherwise every partition would wait for its
+    /// own timeout.
     pub(super) async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         if self.handoff.cluster.is_silent(from) {
             return None;
@@ -387,7 +391,8 @@ impl Transfer {
         Some(answer)
     }
 
-    /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None` on failure.
+    /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None`
+    /// on failure.
     async fn store(
         &self,
         objects: Vec<(WireKey, Sealed)>,
@@ -420,14 +425,16 @@ impl Transfer {
         Some(bytes)
     }
 
-    /// Takes objects from the front until the store is busy. Returns the writes to wait for, or `None` on failure. Blocks.
+    /// Takes objects from the front until the store is busy. Returns the writes to wait for, or
+    /// `None` on failure. Blocks.
     fn merge(&self, objects: &mut VecDeque<(WireKey, Sealed)>, read: Read) -> Option<Vec<Pending>> {
         let mut pendings = Vec::new();
         while let Some((key, object)) = objects.front() {
             let key = key.get().filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // A response may come after the bucket was removed or the key given up. Nothing would remove that copy.
+            // A response may come after the bucket was removed or the key given up. Nothing would
+            // remove that copy.
             if let Some(bucket) = view.bucket(key.bucket())
                 && !super::may_give_up(&view, self.handoff.cluster.who.node, &key)
             {

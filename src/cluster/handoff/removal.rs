@@ -1,4 +1,5 @@
-//! Removes data from this node in paced pages: the keys that it no longer owns, and removed buckets.
+//! Removes data from this node in paced pages: the keys that it no longer owns, and removed
+//! buckets.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -73,7 +74,8 @@ impl Handoff {
         page.await
     }
 
-    /// Durably removes the keys that pass the test at the time of their update. They share one sync. Returns their number.
+    /// Durably removes the keys that pass the test at the time of their update. They share one
+    /// sync. Returns their number.
     pub(crate) async fn remove_keys(
         &self,
         mut keys: Vec<IndexKey>,
@@ -126,8 +128,8 @@ impl Handoff {
         }
     }
 
-    /// Deletes the data of removed buckets until the node stops. The first pass covers removals that this node has missed
-    /// or not finished.
+    /// Deletes the data of removed buckets until the node stops. The first pass covers removals
+    /// that this node has missed or not finished.
     pub async fn run_bucket_removals(self: Arc<Self>) {
         tokio::select! {
             () = self.stopping.begun() => {}

@@ -1,4 +1,5 @@
-//! Serves a peer's anti-entropy requests with Merkle trees and key digests of the data that both nodes replicate.
+//! Serves a peer's anti-entropy requests with Merkle trees and key digests of the data that both
+//! nodes replicate.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ impl Page {
         })
     }
 
-    /// Sends the cursor as the last digest, because a peer resumes after the last key of a response.
+    /// Sends the cursor as the last digest, because a peer resumes after the last key of a
+    /// response.
     fn into_response(self) -> Response {
         let unlisted_cursor = self
             .cursor
@@ -68,7 +70,8 @@ impl Page {
 }
 
 impl Repair {
-    /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no root is available.
+    /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no
+    /// root is available.
     pub async fn handle_roots(
         &self,
         view: &View,
@@ -103,8 +106,8 @@ impl Repair {
             .map_or(Response::Refused(Why::NotYet), Response::Trees)
     }
 
-    /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range matches, and otherwise
-    /// with a page of digests.
+    /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range
+    /// matches, and otherwise with a page of digests.
     pub async fn handle_range(
         self: &Arc<Self>,
         view: &View,
@@ -128,8 +131,8 @@ impl Repair {
         }
     }
 
-    /// The fingerprints of the newest versions of these keys. Reporting a version that is not durable yet is safe: at
-    /// worst it delays the comparison.
+    /// The fingerprints of the newest versions of these keys. Reporting a version that is not
+    /// durable yet is safe: at worst it delays the comparison.
     pub async fn handle_digests_by_key(
         &self,
         view: &View,
@@ -169,7 +172,8 @@ impl Repair {
         })
     }
 
-    /// The fingerprints of the newest local versions. Each key may cost a disk read, so this uses a blocking thread.
+    /// The fingerprints of the newest local versions. Each key may cost a disk read, so this uses a
+    /// blocking thread.
     pub(super) async fn fingerprints(
         &self,
         keys: Vec<IndexKey>,
@@ -200,7 +204,8 @@ impl Repair {
             .read(partition, |summary| summary.trees(is_shared))
     }
 
-    /// Limits a scope to the buckets that both nodes own. `None` if the partition cannot be compared.
+    /// Limits a scope to the buckets that both nodes own. `None` if the partition cannot be
+    /// compared.
     pub(super) fn shared_scope(
         &self,
         view: &View,
@@ -226,7 +231,8 @@ impl Repair {
                 .map(|key| key.get().ok_or(PeerError::MalformedKey))
                 .transpose()
         });
-        // A peer that is about to own a bucket refills its gaps in it too. An empty page would tell it that nothing is lost.
+        // A peer that is about to own a bucket refills its gaps in it too. An empty page would tell
+        // it that nothing is lost.
         let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
         let is_given = |id: &BucketId| {
             view.bucket(*id)

@@ -54,7 +54,8 @@ impl Comparing {
         let mut core = Compare::begin(mode, SteadyTime::now().as_millis());
         while !core.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = core.poll_effect() {
-                // Take a turn per step, so that a waiting comparison blocks no other. The semaphore is never closed.
+                // Take a turn per step, so that a waiting comparison blocks no other. The semaphore
+                // is never closed.
                 let _turn = self.turns.acquire().await;
                 self.perform(&mut core, effect).await;
             } else {

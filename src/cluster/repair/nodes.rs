@@ -1,4 +1,5 @@
-//! Computes this node's digests and collects those of its peers, so any node can show whether all agree.
+//! Computes this node's digests and collects those of its peers, so any node can show whether all
+//! agree.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::view::View;
 
-/// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the
-/// values are null if it never sent one.
+/// A node's reported digests, and how they compare with the others'. A silent node shows its last
+/// report, and the values are null if it never sent one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeConvergence {
     pub id: NodeId,
@@ -56,7 +57,8 @@ pub struct NodeConvergence {
     pub unsettled: Option<u32>,
     /// Its estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
-    /// Seconds for which the reporting node has failed to compare data with it; null below a minute. `verdict` ignores this.
+    /// Seconds for which the reporting node has failed to compare data with it; null below a
+    /// minute. `verdict` ignores this.
     pub uncompared_s: Option<u64>,
     /// It has the alarm `scrub_failed`.
     #[serde(default)]
@@ -134,8 +136,8 @@ impl Repair {
         (control, layout)
     }
 
-    /// Estimated seconds until this node's differences are repaired. `None` if there are none, or if a differing owner
-    /// is down.
+    /// Estimated seconds until this node's differences are repaired. `None` if there are none, or
+    /// if a differing owner is down.
     pub(super) fn heals_s(&self) -> Option<u64> {
         let now = SteadyTime::now();
         let differing: Vec<(PartitionId, NodeId, u64)> = self

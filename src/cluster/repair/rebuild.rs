@@ -1,5 +1,6 @@
-//! Restarts a member whose files were deleted while it runs. Its next start finds out what is lost, and the other owners refill
-//! that. Until then the process may still have the files open, so it restarts only when the others can do without it.
+//! Restarts a member whose files were deleted while it runs. Its next start finds out what is lost,
+//! and the other owners refill that. Until then the process may still have the files open, so it
+//! restarts only when the others can do without it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,7 +59,8 @@ impl Rebuilder {
         loop {
             tick::next(TICK).await;
 
-            // A missing directory is more likely hidden by a mount, and a start would begin a new node in it.
+            // A missing directory is more likely hidden by a mount, and a start would begin a new
+            // node in it.
             let health = self.disk.health();
             if health.taken.is_none() || health.gone.is_some() {
                 (missing_since, possible_since, logged) = (None, None, None);
@@ -81,7 +83,8 @@ impl Rebuilder {
         }
     }
 
-    /// The peers' checks count only if they began after `possible_since`, when the last other obstacle ended.
+    /// The peers' checks count only if they began after `possible_since`, when the last other
+    /// obstacle ended.
     async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), String> {
         let since = possible_since.take().unwrap_or_else(time::mono);
         self.check()?;
@@ -102,7 +105,8 @@ impl Rebuilder {
         Ok(())
     }
 
-    /// A peer may have damage that its own scrub has not reached, and the refill reads all its data.
+    /// A peer may have damage that its own scrub has not reached, and the refill reads all its
+    /// data.
     async fn check_peers(&self, since: Instant) -> Result<(), String> {
         let question = Question::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),

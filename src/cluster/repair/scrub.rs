@@ -1,8 +1,8 @@
-//! Schedules the scrub (`store::partition::summaries::scrub`). It narrows new gaps and rebuilds missing summaries first, and
-//! otherwise checks all partitions once a day.
+//! Schedules the scrub (`store::partition::summaries::scrub`). It narrows new gaps and rebuilds
+//! missing summaries first, and otherwise checks all partitions once a day.
 //!
-//! It is also the only place that replaces a damaged table of a running node. A read or a merge that meets one only makes
-//! it check the files.
+//! It is also the only place that replaces a damaged table of a running node. A read or a merge
+//! that meets one only makes it check the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::Outcome;
 
 const TICK: Duration = Duration::from_secs(1);
-/// From the start of one pass to the next, so that damage on one disk is found before a second copy is damaged.
+/// From the start of one pass to the next, so that damage on one disk is found before a second copy
+/// is damaged.
 const PASS_EVERY_MS: u64 = 24 * 3_600_000;
 /// A kill loses at most this much progress.
 const SAVE_EVERY: Duration = Duration::from_secs(600);
@@ -48,7 +49,8 @@ const LOGGED_FAILURES_MAX: usize = 3;
 pub struct ScrubProgress {
     /// Partitions that the current pass has checked, of 256; null between two passes.
     pub checked: Option<usize>,
-    /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared meanwhile.
+    /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared
+    /// meanwhile.
     pub rebuilding: usize,
     /// Partitions that cannot be read, or that have lost keys.
     pub unreadable: usize,
@@ -79,7 +81,8 @@ pub struct Scrubber {
     requested: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed: Mutex<BTreeMap<PartitionId, Instant>>,
-    /// The tables and chunks that matched their checksums in this pass. One table can hold many partitions.
+    /// The tables and chunks that matched their checksums in this pass. One table can hold many
+    /// partitions.
     intact_tables: Mutex<BTreeSet<CheckId>>,
     verification: Mutex<Verification>,
     scrubbed: AtomicU64,
@@ -145,7 +148,8 @@ impl Scrubber {
         let mut followed_up = (0, None);
         let mut merges_resumed_at = None;
         loop {
-            // A file that was only renamed must not be given up. `rebuild` handles one that stays away.
+            // A file that was only renamed must not be given up. `rebuild` handles one that stays
+            // away.
             if self.are_files_gone() {
                 tick::next(TICK).await;
                 continue;
@@ -185,8 +189,9 @@ impl Scrubber {
         health.gone.is_some() || health.taken.is_some()
     }
 
-    /// Checks a partition in which a read has failed, so that its repair does not wait for the next pass. `last` has the
-    /// number of failed reads, and the time of the previous check if that found nothing.
+    /// Checks a partition in which a read has failed, so that its repair does not wait for the next
+    /// pass. `last` has the number of failed reads, and the time of the previous check if that
+    /// found nothing.
     async fn follow_up_damage(&self, last: &mut (u64, Option<Instant>)) {
         let met = self.store.damage().met();
         let is_due = met.times > last.0 && last.1.is_none_or(|at| at.elapsed() >= RETRY_AFTER);
@@ -203,7 +208,8 @@ impl Scrubber {
         self.request(partition);
 
         let has_found_nothing = self.store.damage().repairs() == repairs;
-        // A file of chunks spans all partitions, but unlike a table it is checked only one partition at a time.
+        // A file of chunks spans all partitions, but unlike a table it is checked only one
+        // partition at a time.
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged {
             *self.verification.lock() = Verification::Requested;
         }
@@ -370,7 +376,8 @@ impl Scrubber {
         self.salvage(damaged).await
     }
 
-    /// Adds the partition's damaged tables to `damaged`. Fails if one of its files could not be checked.
+    /// Adds the partition's damaged tables to `damaged`. Fails if one of its files could not be
+    /// checked.
     async fn find_damaged_tables(
         &self,
         partition: PartitionId,
@@ -426,7 +433,8 @@ impl Scrubber {
         Ok(())
     }
 
-    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a salvage.
+    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a
+    /// salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else {
             return Ok(());

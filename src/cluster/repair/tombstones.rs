@@ -1,5 +1,5 @@
-//! Drives `proto::cluster::purge` and answers the purge requests of peers. The first owner of a partition starts a
-//! purge. No fallback is needed, because all members must be up anyway.
+//! Drives `proto::cluster::purge` and answers the purge requests of peers. The first owner of a
+//! partition starts a purge. No fallback is needed, because all members must be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,11 +28,13 @@ use ringfort_runtime::peer_error::into_peer_response;
 use ringfort_store::partition::skip_damaged;
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
-/// On a slow disk a member checks only as many tombstones as it can in this time. The others stay for the next sweep.
+/// On a slow disk a member checks only as many tombstones as it can in this time. The others stay
+/// for the next sweep.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::ANSWER_MS / 2);
 /// Tombstones per purge request: 512 KiB with the longest keys.
 const TOMBSTONES_AT_ONCE: usize = 500;
-/// A busy node pauses this long after a purge of very few tombstones, and not at all after a full batch.
+/// A busy node pauses this long after a purge of very few tombstones, and not at all after a full
+/// batch.
 const BUSY_PAUSE_MS: usize = 2000;
 const LOAD_SPAN: Duration = Duration::from_secs(3);
 
@@ -56,8 +58,8 @@ impl Load {
     }
 }
 
-/// Each purge syncs a file on every member, whatever its size, and that holds up the journal's syncs. So a busy node lets its
-/// batches grow.
+/// Each purge syncs a file on every member, whatever its size, and that holds up the journal's
+/// syncs. So a busy node lets its batches grow.
 fn pause_after(batch: usize) -> Duration {
     Duration::from_millis(
         (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64,
@@ -154,8 +156,8 @@ impl Repair {
         }
     }
 
-    /// Whether this node may start a purge now: it is the first owner, and all members are up. Just after a start, no
-    /// tombstone counts as due.
+    /// Whether this node may start a purge now: it is the first owner, and all members are up. Just
+    /// after a start, no tombstone counts as due.
     fn leads_purges(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).now.owners.first() == Some(&self.cluster.who.node)
             && !memory().just_begun
@@ -175,7 +177,8 @@ impl Repair {
             .collect()
     }
 
-    /// Purges the next page of a sweep. Returns the number of proposed tombstones, or `None` if the page failed.
+    /// Purges the next page of a sweep. Returns the number of proposed tombstones, or `None` if the
+    /// page failed.
     async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
         let partition = sweep.partition;
         let view = Some(self.control.view()).filter(|view| self.leads_purges(view, partition))?;
@@ -216,8 +219,8 @@ impl Repair {
         Some(batch)
     }
 
-    /// Whether a partition may be purged: it has no transition, all owners are synced, and this node has durably
-    /// adopted its epoch.
+    /// Whether a partition may be purged: it has no transition, all owners are synced, and this
+    /// node has durably adopted its epoch.
     fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
@@ -432,7 +435,8 @@ impl Repair {
         noted.await.is_ok()
     }
 
-    /// Answers which of these tombstones this member agrees to purge. It checks them first, then raises the floor.
+    /// Answers which of these tombstones this member agrees to purge. It checks them first, then
+    /// raises the floor.
     pub async fn tell_agreed(
         self: &Arc<Self>,
         view: &View,
@@ -440,7 +444,8 @@ impl Repair {
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        // Just after a start this node would keep them all. A refusal costs no sync, and is retried sooner.
+        // Just after a start this node would keep them all. A refusal costs no sync, and is retried
+        // sooner.
         let is_ready = self.is_at_rest(view, partition) && !memory().just_begun;
         if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
@@ -498,8 +503,8 @@ impl Repair {
         }
     }
 
-    /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node agrees if it holds
-    /// nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
+    /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node
+    /// agrees if it holds nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
     fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else {

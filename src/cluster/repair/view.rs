@@ -1,4 +1,5 @@
-//! Reports whether the owners of each partition agree, from this node's comparisons and each node's own report.
+//! Reports whether the owners of each partition agree, from this node's comparisons and each node's
+//! own report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,9 +30,11 @@ pub struct Convergence {
     pub oldest_s: Option<u64>,
     /// Its partitions that were written to in the last second, or have no Merkle tree yet.
     pub unsettled: usize,
-    /// Estimated seconds until its differences are repaired; null if there are none, or if a differing owner is down.
+    /// Estimated seconds until its differences are repaired; null if there are none, or if a
+    /// differing owner is down.
     pub heals_s: Option<u64>,
-    /// How many seconds the last repaired difference lasted; null if there was none since the start.
+    /// How many seconds the last repaired difference lasted; null if there was none since the
+    /// start.
     pub healed_s: Option<u64>,
     /// Each node's own report.
     pub nodes: Vec<NodeConvergence>,
@@ -115,7 +118,8 @@ impl Repair {
         }
     }
 
-    /// The sums over the existing buckets. `None` while this node's copy is incomplete or has no summary.
+    /// The sums over the existing buckets. `None` while this node's copy is incomplete or has no
+    /// summary.
     pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
         let totals = self.store.summaries().read(partition, |it| {
             it.totals(|bucket| view.bucket(bucket).is_some())
@@ -127,8 +131,8 @@ impl Repair {
         self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
-    /// Bytes that this node owns. `None` until all its partitions have a summary. The size of the index is no substitute,
-    /// because it includes garbage.
+    /// Bytes that this node owns. `None` until all its partitions have a summary. The size of the
+    /// index is no substitute, because it includes garbage.
     pub fn surveyed_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.who.node;

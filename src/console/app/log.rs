@@ -70,7 +70,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// Merges equal warnings and errors of one version. Other lines stay apart, because their order is what they show.
+/// Merges equal warnings and errors of one version. Other lines stay apart, because their order is
+/// what they show.
 fn group(newest_first: impl Iterator<Item = Line>) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     let mut positions = HashMap::new();

@@ -1,4 +1,5 @@
-//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists the objects.
+//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists
+//! the objects.
 
 use askama::Template;
 use axum::extract::State;

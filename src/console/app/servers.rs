@@ -1,5 +1,5 @@
-//! The forms for the servers that the app calls. A path may hold a secret, so neither it nor the secret is shown, and an
-//! empty field keeps its value.
+//! The forms for the servers that the app calls. A path may hold a secret, so neither it nor the
+//! secret is shown, and an empty field keeps its value.
 
 use crate::form::Form;
 use ringfort_apps::servers::Address;
@@ -69,7 +69,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API takes a header only together with a secret. It still refuses a newly typed one, whose secret is missing.
+    // The API takes a header only together with a secret. It still refuses a newly typed one, whose
+    // secret is missing.
     let header = header.filter(|it| {
         secret.is_some() || !(has_same_header || it.eq_ignore_ascii_case("authorization"))
     });

@@ -1,4 +1,5 @@
-//! `/data/{bucket}/about`: a bucket's definition in words and as a form, import and export, and its removal.
+//! `/data/{bucket}/about`: a bucket's definition in words and as a form, import and export, and its
+//! removal.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,4 +1,5 @@
-//! The further conditions of a search. A query uses one index, so these are tested on the values that it returns.
+//! The further conditions of a search. A query uses one index, so these are tested on the values
+//! that it returns.
 
 use std::cmp::Ordering;
 

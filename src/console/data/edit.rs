@@ -1,5 +1,5 @@
-//! Creates, edits or deletes one key, or resolves its siblings. Each change names the version that the user saw. If the
-//! key has changed since, nothing is written and the page shows both.
+//! Creates, edits or deletes one key, or resolves its siblings. Each change names the version that
+//! the user saw. If the key has changed since, nothing is written and the page shows both.
 
 use askama::Template;
 use axum::extract::State;
@@ -35,7 +35,8 @@ use ringfort_runtime::error::NodeError;
 /// Bytes of a text that can be edited in a page; larger ones are changed in an editor and put.
 const EDIT_BYTES_MAX: usize = 24 * 1024;
 
-/// Bytes of a form: a largest value and a longest key with every byte escaped, and the small fields.
+/// Bytes of a form: a largest value and a longest key with every byte escaped, and the small
+/// fields.
 pub const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
 
 /// The types that a value gets where its writer names none.
@@ -179,8 +180,8 @@ impl Editor {
         }
     }
 
-    /// The write that this form asks for, or `None` if it is untouched. A form cannot show every value and expiry
-    /// exactly, so what the user left alone comes from the stored value.
+    /// The write that this form asks for, or `None` if it is untouched. A form cannot show every
+    /// value and expiry exactly, so what the user left alone comes from the stored value.
     fn change(
         &self,
         subject: &Subject,
@@ -292,7 +293,8 @@ fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
     ))
 }
 
-/// The text of a value that comes back from a browser as it went, and whether its lines end with CR LF.
+/// The text of a value that comes back from a browser as it went, and whether its lines end with CR
+/// LF.
 fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
     if bytes.len() > bytes_max {
         return Err(TOO_LONG);
@@ -478,7 +480,8 @@ pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: 
     }
 }
 
-/// Deletes one key of a selection, if its values are still those of `state`. A key that is already gone is no failure.
+/// Deletes one key of a selection, if its values are still those of `state`. A key that is already
+/// gone is no failure.
 pub(super) async fn delete_unchanged(
     node: &Node,
     visit: &Visit,
@@ -531,7 +534,8 @@ impl Subject {
         ))
     }
 
-    /// Shows a refusal beside the key's present values. After a conflict, the editor builds on those.
+    /// Shows a refusal beside the key's present values. After a conflict, the editor builds on
+    /// those.
     async fn refuse(
         &self,
         node: &Node,

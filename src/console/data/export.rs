@@ -1,4 +1,5 @@
-//! `/data/{bucket}/about/export`: a bucket as a download. Unlike the API's export, a refusal is shown on the bucket's page.
+//! `/data/{bucket}/about/export`: a bucket as a download. Unlike the API's export, a refusal is
+//! shown on the bucket's page.
 
 use axum::extract::State;
 use axum::http::Uri;

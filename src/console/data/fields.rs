@@ -1,4 +1,5 @@
-//! A flat JSON object as fields of a form, and back: names, their order, and whether a value is text stay as they were.
+//! A flat JSON object as fields of a form, and back: names, their order, and whether a value is
+//! text stay as they were.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ pub struct Field {
     pub is_text: bool,
 }
 
-/// Members in their order, as they were written. A map type would hide repeated names, which a form must not merge.
+/// Members in their order, as they were written. A map type would hide repeated names, which a form
+/// must not merge.
 pub(super) struct Members(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Members {

@@ -1,4 +1,5 @@
-//! Filters the table of keys by a column: through its index where that finds something, else by reading values for a while.
+//! Filters the table of keys by a column: through its index where that finds something, else by
+//! reading values for a while.
 
 use std::time::Duration;
 
@@ -214,8 +215,8 @@ impl Filter<'_> {
             .all(|condition| condition.holds(object))
     }
 
-    /// Keeps the hits of an index that meet the further conditions, and reads on until the page is nearly full. Its last
-    /// few rows would each take many queries.
+    /// Keeps the hits of an index that meet the further conditions, and reads on until the page is
+    /// nearly full. Its last few rows would each take many queries.
     async fn sift(&self, node: &Node, mut found: Found, query: Query) -> Result<Found, NodeError> {
         let until = SteadyTime::now() + SIFTING_TIME_MAX;
         let mut kept = Vec::new();

@@ -1,5 +1,5 @@
-//! `/data/{bucket}/import/{id}`: an import that was begun by a form, while it runs and when it is over. This machine remembers
-//! the last ones.
+//! `/data/{bucket}/import/{id}`: an import that was begun by a form, while it runs and when it is
+//! over. This machine remembers the last ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

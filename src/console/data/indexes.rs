@@ -1,4 +1,5 @@
-//! `/data/{bucket}/indexes`: the indexes of a bucket, how far they are built, and a form for another.
+//! `/data/{bucket}/indexes`: the indexes of a bucket, how far they are built, and a form for
+//! another.
 
 use crate::advice;
 use askama::Template;

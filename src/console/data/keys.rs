@@ -1,4 +1,5 @@
-//! `/data/{bucket}`: the table of its keys, with the forms that search and select them. [`data::listing`] reads the rows.
+//! `/data/{bucket}`: the table of its keys, with the forms that search and select them.
+//! [`data::listing`] reads the rows.
 
 use askama::Template;
 use axum::extract::State;

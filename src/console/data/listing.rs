@@ -1,5 +1,5 @@
-//! One page of a bucket's keys, with their count: under a prefix or by a search, in byte order or the newest first.
-//! Forward and back go by key, so that a page costs the same wherever it is.
+//! One page of a bucket's keys, with their count: under a prefix or by a search, in byte order or
+//! the newest first. Forward and back go by key, so that a page costs the same wherever it is.
 
 use crate::data::condition::Condition;
 use crate::data::find::{self, Column, Filter, Method};
@@ -44,7 +44,8 @@ pub struct Listing {
     /// The parameters that lead to the pages on either side.
     pub previous: Option<String>,
     pub next: Option<String>,
-    /// The keys of all pages, such as `at least 10,000 keys`. Empty on later pages, so that turning stays quick.
+    /// The keys of all pages, such as `at least 10,000 keys`. Empty on later pages, so that turning
+    /// stays quick.
     pub total: String,
     /// How many keys the newest were chosen from, if those were not all.
     pub newest_of: Option<u64>,
@@ -62,7 +63,8 @@ pub struct Search {
     pub offer: Option<Column>,
 }
 
-/// Rows in the order in which they were read, the first of their keys, and where to go on. A page without rows may go on too.
+/// Rows in the order in which they were read, the first of their keys, and where to go on. A page
+/// without rows may go on too.
 struct Walked {
     table: Table,
     first: Option<Vec<u8>>,
@@ -220,7 +222,8 @@ impl ListOptions<'_> {
         })
     }
 
-    /// With `is_by_key`, the typed text is the start of the keys, and only the further conditions test values.
+    /// With `is_by_key`, the typed text is the start of the keys, and only the further conditions
+    /// test values.
     async fn search(&self, is_by_key: bool) -> Result<Listing, Problem> {
         let path = Some(self.column)
             .filter(|it| !["", find::ANY].contains(it))

@@ -1,5 +1,5 @@
-//! What of a value is shown, and how: JSON laid out, text with everything unseen escaped, a picture, or a hex dump. Pure,
-//! and bounded whatever the value is.
+//! What of a value is shown, and how: JSON laid out, text with everything unseen escaped, a
+//! picture, or a hex dump. Pure, and bounded whatever the value is.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -103,7 +103,8 @@ pub fn says_json(content_type: &str) -> bool {
     essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
 }
 
-/// Text between two tags: only what could begin markup is escaped, as quotes could nowhere end anything.
+/// Text between two tags: only what could begin markup is escaped, as quotes could nowhere end
+/// anything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verbatim(String);
 
@@ -277,8 +278,8 @@ fn seen(text: &str, bytes_max: usize, note: Option<String>) -> Shown {
     }
 }
 
-/// Valid JSON with a line for each member. Names, numbers and texts stay as they were sent. The second value is whether
-/// all of it fitted.
+/// Valid JSON with a line for each member. Names, numbers and texts stay as they were sent. The
+/// second value is whether all of it fitted.
 fn laid_out(json: &str, bytes_max: usize) -> (String, bool) {
     let mut text = String::with_capacity(json.len().min(bytes_max));
     let mut letters = json.chars().peekable();

@@ -1,4 +1,5 @@
-//! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of two writers at once.
+//! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of
+//! two writers at once.
 
 use ringfort_base::units;
 use ringfort_proto::kv::bucket::{Definition, Kind};

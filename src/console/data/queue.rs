@@ -1,5 +1,5 @@
-//! The bucket page of a queue. Instead of keys it shows the job counts, the waiting jobs, the dead ones or
-//! those of one group, and a form for a new job.
+//! The bucket page of a queue. Instead of keys it shows the job counts, the waiting jobs, the dead
+//! ones or those of one group, and a form for a new job.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ pub const CHANGE_JOBS: &str = "/data/{bucket}/jobs";
 /// A job with every byte escaped, and the small fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. A page lists whole groups, so it requests fewer groups until it fits.
+/// The target number of jobs per page. A page lists whole groups, so it requests fewer groups until
+/// it fits.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -61,7 +62,8 @@ pub(crate) struct QueuePage {
     /// The group whose jobs are listed, or empty.
     group: String,
     jobs: Vec<JobView>,
-    /// If that group has no job: the groups with its text in their names, and whether more may exist.
+    /// If that group has no job: the groups with its text in their names, and whether more may
+    /// exist.
     similar: (BTreeSet<String>, bool),
     first: Option<String>,
     next: Option<String>,
@@ -165,7 +167,8 @@ impl QueuePage {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
-    /// The job's last error on a single line, because a command's error output can have hundreds of lines.
+    /// The job's last error on a single line, because a command's error output can have hundreds of
+    /// lines.
     pub(crate) fn error_line(job: &JobView) -> String {
         let words: Vec<_> = job
             .error
@@ -232,8 +235,8 @@ pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     Ok(see_list(&bucket, &form, "put"))
 }
 
-/// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value is a job id or
-/// `all`.
+/// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value
+/// is a job id or `all`.
 pub async fn change_jobs(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let commands = [

@@ -1,4 +1,5 @@
-//! `/data/{bucket}/fields`: edits a record of a map field by field, so that what others change meanwhile stays.
+//! `/data/{bucket}/fields`: edits a record of a map field by field, so that what others change
+//! meanwhile stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The pages of a register, in place of those of keys: its ids with their holders, and one id with its present and
-//! refused states side by side.
+//! The pages of a register, in place of those of keys: its ids with their holders, and one id with
+//! its present and refused states side by side.
 
 use askama::Template;
 use axum::extract::State;

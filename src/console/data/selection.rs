@@ -1,5 +1,5 @@
-//! `/data/{bucket}/delete-keys`: deletes the selected keys of a page. The first request only shows them. The second
-//! deletes each that is still as it was shown, and names all others.
+//! `/data/{bucket}/delete-keys`: deletes the selected keys of a page. The first request only shows
+//! them. The second deletes each that is still as it was shown, and names all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,7 @@
-//! How programs reach one key: code that works when pasted. Address and key are percent-encoded, so that no quoting of
-//! any language meets a byte of them; the token comes from the environment, never into a file. So does an address that
-//! is too long to be read: it stands on the page once, not in every program.
+//! How programs reach one key: code that works when pasted. Address and key are percent-encoded, so
+//! that no quoting of any language meets a byte of them; the token comes from the environment,
+//! never into a file. So does an address that is too long to be read: it stands on the page once,
+//! not in every program.
 
 use crate::data;
 
@@ -72,7 +73,8 @@ impl Address {
         (!self.is_short()).then(|| format!("export KEY_URL='{}{}'", self.origin, self.path))
     }
 
-    /// Puts the address into a program; a long one is found in the environment, as `environment` says it.
+    /// Puts the address into a program; a long one is found in the environment, as `environment`
+    /// says it.
     fn fill(&self, program: &str, environment: &str) -> String {
         let Self { origin, path, host } = self;
         let program = if self.is_short() {
@@ -95,7 +97,8 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     let address = Address::of(origin, bucket, key);
     let fill = |program: &str, environment: &str| address.fill(program, environment);
     let tls = origin.starts_with("https:");
-    // Clients take a path's dots for a way up, however they are written; what can be told not to is told.
+    // Clients take a path's dots for a way up, however they are written; what can be told not to is
+    // told.
     let dots = key == b"." || key == b"..";
     let curl = |program: &str| {
         fill(program, "\"$KEY_URL\"").replace(

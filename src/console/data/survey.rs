@@ -1,4 +1,5 @@
-//! Counts keys and finds the newest. Nothing is stored in the order of time, so both read keys until a budget is used up.
+//! Counts keys and finds the newest. Nothing is stored in the order of time, so both read keys
+//! until a budget is used up.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -39,7 +40,8 @@ impl Budget {
 
 #[derive(Clone, Copy)]
 pub enum Among<'a> {
-    /// Read from the last key back, because keys with a time or a serial number have their newest there.
+    /// Read from the last key back, because keys with a time or a serial number have their newest
+    /// there.
     Prefix(&'a [u8]),
     Matches(&'a Filter<'a>),
 }

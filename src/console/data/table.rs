@@ -1,5 +1,5 @@
-//! Keys as a table whose columns are the fields of their values. A value's bytes decide whether it is JSON, because many
-//! programs send no content type or a wrong one.
+//! Keys as a table whose columns are the fields of their values. A value's bytes decide whether it
+//! is JSON, because many programs send no content type or a wrong one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +19,8 @@ use ringfort_runtime::error::NodeError;
 
 /// With more fields than this, the most common ones are shown.
 pub const COLUMNS_MAX: usize = 48;
-/// An inner object that is deeper or larger than this stays in one cell, so that it displaces no other fields.
+/// An inner object that is deeper or larger than this stays in one cell, so that it displaces no
+/// other fields.
 const DEPTH_MAX: usize = 3;
 const INNER_FIELDS_MAX: usize = 12;
 /// These bound the work for one value.
@@ -231,7 +232,8 @@ impl Entry {
     }
 }
 
-/// The columns of these entries in the order in which they appear, and whether some are left out. `wanted` never is.
+/// The columns of these entries in the order in which they appear, and whether some are left out.
+/// `wanted` never is.
 pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool) {
     let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
     for (place, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {

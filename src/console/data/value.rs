@@ -1,5 +1,5 @@
-//! `/data/{bucket}/key`: one key with its values side by side, what is known about it, and how programs reach it. Also
-//! the bytes of a value, as a download or a picture.
+//! `/data/{bucket}/key`: one key with its values side by side, what is known about it, and how
+//! programs reach it. Also the bytes of a value, as a download or a picture.
 
 use askama::Template;
 use axum::body::Body;
@@ -31,8 +31,8 @@ use ringfort_proto::kv::object::Sibling;
 
 /// Bytes of markup around one value on that page, without its addresses.
 const VALUE_MARKUP_BYTES: usize = 1800;
-/// Bytes of text that the console shows of the values of one key, all siblings together and as they are sent: a person
-/// reads the beginning, and downloads the rest.
+/// Bytes of text that the console shows of the values of one key, all siblings together and as they
+/// are sent: a person reads the beginning, and downloads the rest.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
 /// Letters of a context that are shown; the whole is copied.
@@ -287,7 +287,8 @@ struct Look<'a> {
 /// The addresses of one value: its editor, its download, its picture.
 const ADDRESSES_OF_A_VALUE: usize = 3;
 
-/// How many values a page has room for, one at least: they may take two fifths of what depends on the key.
+/// How many values a page has room for, one at least: they may take two fifths of what depends on
+/// the key.
 fn room(body: usize, url: &str) -> usize {
     (body * 2 / 5 / (VALUE_MARKUP_BYTES + ADDRESSES_OF_A_VALUE * url.len())).max(1)
 }
@@ -346,7 +347,8 @@ impl Look<'_> {
     }
 }
 
-/// `GET /data/{bucket}/raw`: the bytes of one value, as a download; with `as=picture`, as a picture where it is one.
+/// `GET /data/{bucket}/raw`: the bytes of one value, as a download; with `as=picture`, as a picture
+/// where it is one.
 pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;

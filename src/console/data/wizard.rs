@@ -1,5 +1,5 @@
-//! `/data/new`: makes a bucket by asking in plain words what its data needs, and says which compromise that is before
-//! anything is made.
+//! `/data/new`: makes a bucket by asking in plain words what its data needs, and says which
+//! compromise that is before anything is made.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,8 @@ struct Answers {
     loss: String,
     /// May a read be stale? `yes`, `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register`, `file` or `queue`.
+    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register`,
+    /// `file` or `queue`.
     writers: String,
     /// The strong fields of a map, with commas.
     strong: String,
@@ -94,7 +95,8 @@ impl Answers {
             .collect()
     }
 
-    /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind by who else writes.
+    /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind
+    /// by who else writes.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
         let (n, w) = match self.loss.as_str() {
             "yes" => (3, 1),

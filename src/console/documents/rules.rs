@@ -25,7 +25,8 @@ pub struct Rules {
 
 #[derive(Default)]
 pub struct RuleForm {
-    /// The path of the rule to change; empty for a new one. A number could name another rule by the time it is sent.
+    /// The path of the rule to change; empty for a new one. A number could name another rule by the
+    /// time it is sent.
     pub was: String,
     pub path: String,
     pub to: String,

@@ -1,5 +1,5 @@
-//! `/fleets/{name}/device`: one device with its presence, latest values, jobs and objects. A part that cannot be read
-//! says so, and the device can still be blocked.
+//! `/fleets/{name}/device`: one device with its presence, latest values, jobs and objects. A part
+//! that cannot be read says so, and the device can still be blocked.
 
 use askama::Template;
 use axum::extract::State;

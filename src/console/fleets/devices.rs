@@ -1,5 +1,5 @@
-//! The ids that presence knows within a fleet's patterns. A gateway may report them, so they need not be in the list
-//! of devices.
+//! The ids that presence knows within a fleet's patterns. A gateway may report them, so they need
+//! not be in the list of devices.
 
 use std::collections::BTreeMap;
 

@@ -113,7 +113,8 @@ impl PageForm {
         })
     }
 
-    /// An optional field, such as the box that removes a secret, may have left the form since it was shown.
+    /// An optional field, such as the box that removes a secret, may have left the form since it
+    /// was shown.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
         let names: BTreeSet<_> = submitted
             .names()
@@ -126,7 +127,8 @@ impl PageForm {
         missing == 0 || 2 * missing < names.len()
     }
 
-    /// Counts the submitted fields that this form has, less its fields that a browser would have submitted too.
+    /// Counts the submitted fields that this form has, less its fields that a browser would have
+    /// submitted too.
     fn likeness(&self, submitted: &Form) -> i32 {
         let score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,

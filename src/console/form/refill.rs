@@ -1,5 +1,5 @@
-//! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has the reason beside the
-//! field that caused it.
+//! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has
+//! the reason beside the field that caused it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -83,11 +83,13 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 document[*id].toggle("checked", submitted.all(name).any(|it| it == value));
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // The user has now seen the conflict, so the next submission builds on the page's version.
+            // The user has now seen the conflict, so the next submission builds on the page's
+            // version.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => {
-                // Otherwise the corrected form would be saved without it. If it may be at fault, leaving it out may be the remedy.
+                // Otherwise the corrected form would be saved without it. If it may be at fault,
+                // leaving it out may be the remedy.
                 document[*id].toggle(
                     "required",
                     problem.field.as_deref().is_some_and(|field| field != name),
@@ -132,7 +134,8 @@ fn without_login(typed: &str) -> Cow<'_, str> {
     }
 }
 
-/// The control that the problem names. Invalid input without a name is that of a form's last file, or of its only field.
+/// The control that the problem names. Invalid input without a name is that of a form's last file,
+/// or of its only field.
 fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible: Vec<_> = form
         .controls

@@ -1,5 +1,5 @@
-//! Redirects a form to the page that answers it, such as a new token's secret. A reload then repeats nothing, and shows
-//! the form's own page.
+//! Redirects a form to the page that answers it, such as a new token's secret. A reload then
+//! repeats nothing, and shows the form's own page.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{Html, IntoResponse};

@@ -1,5 +1,5 @@
-//! `/convergence`: whether all copies of the data are equal, what differs and since when, and when it will be equal; from any
-//! machine for all of them.
+//! `/convergence`: whether all copies of the data are equal, what differs and since when, and when
+//! it will be equal; from any machine for all of them.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ use ringfort_observe::agree::{Part, Verdict};
 #[cfg(test)]
 mod tests;
 
-/// Partitions on the page of convergence: enough to see which, and about 15 KiB; `/v1/convergence` has all of them.
+/// Partitions on the page of convergence: enough to see which, and about 15 KiB; `/v1/convergence`
+/// has all of them.
 const CONVERGENCE_ROWS_MAX: usize = 50;
 
 /// The page.
@@ -56,7 +57,8 @@ struct Row {
     /// The owners from which it differs, by name, and for how many seconds.
     differs: Vec<(String, u64)>,
     keys: u64,
-    /// Seconds since it was found to be the same with all that it was compared with; none where it never was.
+    /// Seconds since it was found to be the same with all that it was compared with; none where it
+    /// never was.
     same_s: Option<u64>,
 }
 

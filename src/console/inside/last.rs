@@ -1,5 +1,5 @@
-//! The last minutes of a machine that is gone, drawn: what its figures were at its end and at the highest, charts of those
-//! that explain most, and how people read each.
+//! The last minutes of a machine that is gone, drawn: what its figures were at its end and at the
+//! highest, charts of those that explain most, and how people read each.
 
 use crate::chart;
 use crate::chart::{Chart, Line, Plot, Unit};

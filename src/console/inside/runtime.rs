@@ -1,6 +1,7 @@
-//! `/runtime`: what runs inside a machine: its process, its threads, its tasks, how busy each was, how often it failed and
-//! was begun again. And `/members/{id}/inside`: what that process uses, the configuration in force, where its black box is,
-//! and its last minutes when it is gone. Of any machine, from any.
+//! `/runtime`: what runs inside a machine: its process, its threads, its tasks, how busy each was,
+//! how often it failed and was begun again. And `/members/{id}/inside`: what that process uses, the
+//! configuration in force, where its black box is, and its last minutes when it is gone. Of any
+//! machine, from any.
 
 use std::sync::Arc;
 

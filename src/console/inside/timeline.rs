@@ -1,5 +1,5 @@
-//! `/timeline`: what is wrong now and what changed, newest first, each with what it follows from. From any machine for all of
-//! them; filters are in the address.
+//! `/timeline`: what is wrong now and what changed, newest first, each with what it follows from.
+//! From any machine for all of them; filters are in the address.
 
 use std::collections::BTreeMap;
 

@@ -16,7 +16,8 @@ pub use ringfort_admin::access::session::sign_on::CALLBACK;
 /// A browser drops a cookie of more than 4 KiB.
 const NEXT_BYTES_MAX: usize = 2048;
 
-/// Where the browser finds this console. A false header gains nothing, because the provider allows only registered addresses.
+/// Where the browser finds this console. A false header gains nothing, because the provider allows
+/// only registered addresses.
 fn base(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {
     let first = |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
     let scheme = if visit.secure { "https" } else { "http" };
@@ -53,7 +54,8 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
     Ok(response)
 }
 
-/// Ends in a page. A redirect would still count as coming from the provider's site, and so lack the session's strict cookie.
+/// Ends in a page. A redirect would still count as coming from the provider's site, and so lack the
+/// session's strict cookie.
 pub async fn finish(
     State(node): State<Node>,
     visit: Visit,

@@ -1,4 +1,5 @@
-//! The histogram of the log page. It counts the lines that the page has read anyway, and covers only their period.
+//! The histogram of the log page. It counts the lines that the page has read anyway, and covers
+//! only their period.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +15,8 @@ const BARS_MAX: u64 = 60;
 const BARS_MIN: u64 = 8;
 /// Labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
-/// A label is centred on its tick, so one that is nearer to an edge would reach out of the plot on a phone.
+/// A label is centred on its tick, so one that is nearer to an edge would reach out of the plot on
+/// a phone.
 const TICK_PERCENTS: RangeInclusive<f64> = 12.5..=87.5;
 /// The least height of a segment in percent, so that one error shows among many other lines.
 const HEIGHT_MIN: f64 = 3.0;

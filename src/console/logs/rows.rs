@@ -1,4 +1,5 @@
-//! Turns log lines into the rows of a table. An event that several machines log is one row, and repeats are folded.
+//! Turns log lines into the rows of a table. An event that several machines log is one row, and
+//! repeats are folded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,8 @@ pub(super) enum Repeats {
     List,
 }
 
-/// Keeps the first line about each audit entry and each crash report. Every machine that stores one logs it.
+/// Keeps the first line about each audit entry and each crash report. Every machine that stores one
+/// logs it.
 pub(super) fn remove_copies(lines: &mut Vec<LineView>) {
     let mut audit_entries = BTreeSet::new();
     let mut reports = BTreeSet::new();
@@ -81,7 +83,8 @@ pub(super) fn group(
     (groups, None)
 }
 
-/// Like [`show::with_code`], and marks up timestamps so that the browser shows them in its time zone.
+/// Like [`show::with_code`], and marks up timestamps so that the browser shows them in its time
+/// zone.
 pub(super) fn with_times(text: &str) -> Safe<String> {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | ':' | '.');
 

@@ -1,4 +1,5 @@
-//! `/members/{id}`: one machine, what it owns, what comes to it, how it was seen before; and what can be done with it.
+//! `/members/{id}`: one machine, what it owns, what comes to it, how it was seen before; and what
+//! can be done with it.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ pub const REPLACE: &str = "/members/{id}/replace";
 /// A new one takes its places.
 pub const SUCCESSOR: &str = "/members/{id}/invite";
 
-/// How long a machine may be drained, in words of the form; the first is the choice unless another is made.
+/// How long a machine may be drained, in words of the form; the first is the choice unless another
+/// is made.
 pub const TIMES: [(&str, &str); 5] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),

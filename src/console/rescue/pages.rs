@@ -1,4 +1,5 @@
-//! The pages of a rescue console: what happened, reports, log, disk, and the button that has the node tried again.
+//! The pages of a rescue console: what happened, reports, log, disk, and the button that has the
+//! node tried again.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,8 +1,10 @@
-//! The ring as a drawing: 256 partitions around a circle, one band for each of the first three owners, and outside of them
-//! what needs a look. Every machine has a plain colour, and one that is down is hatched. Partitions with the same
-//! owners stand together: in the order of their numbers they would be stripes.
+//! The ring as a drawing: 256 partitions around a circle, one band for each of the first three
+//! owners, and outside of them what needs a look. Every machine has a plain colour, and one that is
+//! down is hatched. Partitions with the same owners stand together: in the order of their numbers
+//! they would be stripes.
 //!
-//! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a dash of one is a partition.
+//! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a
+//! dash of one is a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -198,8 +200,8 @@ fn degrees(at: usize) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// A dash for each run of neighbours, a gap between them; an even number of lengths that are 256 in all, so that they
-/// are not repeated otherwise. `at` is sorted.
+/// A dash for each run of neighbours, a gap between them; an even number of lengths that are 256 in
+/// all, so that they are not repeated otherwise. `at` is sorted.
 fn dashes(at: &[usize]) -> String {
     let mut text = String::new();
     let mut end = 0;

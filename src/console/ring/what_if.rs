@@ -1,5 +1,5 @@
-//! *What if…* on the page of the ring: a machine is added, lost, or gets another share. The question is in the address, so that it
-//! can be sent to somebody; nothing changes.
+//! *What if…* on the page of the ring: a machine is added, lost, or gets another share. The
+//! question is in the address, so that it can be sent to somebody; nothing changes.
 
 use crate::show;
 use ringfort_base::id::NodeId;

@@ -111,7 +111,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Backups::of(&node, &visit, forms).await)
 }
 
-/// Sends a stored backup, or without a name a new one. Unlike in the API, a refusal is shown on the page.
+/// Sends a stored backup, or without a name a new one. Unlike in the API, a refusal is shown on the
+/// page.
 pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
         (

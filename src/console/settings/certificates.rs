@@ -1,4 +1,5 @@
-//! `/settings/certificates`: the authority of the cluster, and the certificate of this machine with its upload.
+//! `/settings/certificates`: the authority of the cluster, and the certificate of this machine with
+//! its upload.
 
 use askama::Template;
 use axum::extract::State;

@@ -1,4 +1,5 @@
-//! The forms for the settings of the cluster: one for each group, with a button that tests it on every machine.
+//! The forms for the settings of the cluster: one for each group, with a button that tests it on
+//! every machine.
 
 use askama::Template;
 use axum::extract::State;
@@ -178,7 +179,8 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             }
             // Somebody may have changed it since the check for a stale form.
             _ if stale::is_untouched(form, key) => false,
-            // The form showed the value without its secrets. If it comes back so, it stays as it is.
+            // The form showed the value without its secrets. If it comes back so, it stays as it
+            // is.
             _ => {
                 let shown = stored
                     .get(key)

@@ -27,7 +27,8 @@ pub const ONE: &str = "/settings/tokens/{id}";
 /// Removes it.
 pub const REMOVE: &str = "/settings/tokens/{id}/remove";
 
-/// How long a token may be good for, in words of the form; the first is the choice unless another is made.
+/// How long a token may be good for, in words of the form; the first is the choice unless another
+/// is made.
 pub const LIFETIMES: [(&str, &str); 4] = [
     ("365d", "A year"),
     ("90d", "90 days"),

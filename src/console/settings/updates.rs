@@ -1,4 +1,5 @@
-//! `/settings/updates`: which release runs where; a new one comes in here, and goes to all machines.
+//! `/settings/updates`: which release runs where; a new one comes in here, and goes to all
+//! machines.
 
 use askama::Template;
 use axum::extract::State;

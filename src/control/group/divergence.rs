@@ -1,6 +1,6 @@
-//! Keeps two histories of the control state apart (`proto::control::history`). A leader begins a branch before its first
-//! entry. A follower takes entries only from a leader whose log has all that it has applied. A node without a leader
-//! compares its history with those of its peers.
+//! Keeps two histories of the control state apart (`proto::control::history`). A leader begins a
+//! branch before its first entry. A follower takes entries only from a leader whose log has all
+//! that it has applied. A node without a leader compares its history with those of its peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ const DIVERGENCE_KEPT: Duration = Duration::from_secs(15);
 /// A peer whose history differs from this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Divergence {
-    /// The lowest bucket number that may mean something else there. `None` if the common part is too far back.
+    /// The lowest bucket number that may mean something else there. `None` if the common part is
+    /// too far back.
     pub first_disputed_bucket: Option<u32>,
 }
 
@@ -51,8 +52,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns when this node has stored the state of another history. It then applies nothing more, and must restart to
-    /// [drop the data](crate::fork) of the old one.
+    /// Returns when this node has stored the state of another history. It then applies nothing
+    /// more, and must restart to [drop the data](crate::fork) of the old one.
     pub async fn must_restart(&self) {
         let mut must_restart = self.0.must_restart.clone();
         if must_restart.wait_for(|must| *must).await.is_err() {
@@ -105,7 +106,8 @@ impl Inner {
             return Response::Heard;
         }
 
-        // With a recovery an operator has chosen the leader's history. Its snapshot replaces this node's.
+        // With a recovery an operator has chosen the leader's history. Its snapshot replaces this
+        // node's.
         let own = self.link.lineage();
         let is_chosen = generation > self.link.generation() && leader.contains(&own).is_some();
         let is_accepted = is_chosen || leader.contains(&own) == Some(true);

@@ -20,8 +20,8 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::trust::TrustCommand;
 
-/// The largest snapshot that a node accepts from a leader: sixteen times what the limits of its parts allow in
-/// practice.
+/// The largest snapshot that a node accepts from a leader: sixteen times what the limits of its
+/// parts allow in practice.
 pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
@@ -56,8 +56,8 @@ fn unable(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether a command is a node's report about itself but comes from another node. An operator's command is audited
-/// under their name and may concern any node, but it cannot be a report.
+/// Whether a command is a node's report about itself but comes from another node. An operator's
+/// command is audited under their name and may concern any node, but it cannot be a report.
 fn speaks_for_another(command: &Command, from: NodeId) -> bool {
     if let Command::Cluster(
         Change::Report { node, .. }

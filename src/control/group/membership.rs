@@ -19,9 +19,9 @@ const CONTROL_CHANGE_WAIT: Duration = Duration::from_secs(5);
 const CONTROL_CAUGHT_UP: u64 = 16;
 
 impl Group {
-    /// Call this on every node every few seconds and whenever members or their liveness change, because it tracks how
-    /// long voters are down. The leader makes the next membership change, if any, and returns it. After an error the
-    /// change may still commit.
+    /// Call this on every node every few seconds and whenever members or their liveness change,
+    /// because it tracks how long voters are down. The leader makes the next membership change, if
+    /// any, and returns it. After an error the change may still commit.
     pub async fn reconcile(
         &self,
         members: &BTreeMap<NodeId, Candidate>,

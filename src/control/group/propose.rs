@@ -1,5 +1,5 @@
-//! Sends a command to the leader, once. The leader checks it against all committed state and logs it only if it changes
-//! something. This node shows the change before the caller gets the result.
+//! Sends a command to the leader, once. The leader checks it against all committed state and logs
+//! it only if it changes something. This node shows the change before the caller gets the result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,8 +45,9 @@ impl Consensus for Group {
 }
 
 impl Group {
-    /// Waits until this node has everything that was acked anywhere before the call. Fails with `Unavailable` if no
-    /// leader with a majority gives a read index, or this node does not reach it in time.
+    /// Waits until this node has everything that was acked anywhere before the call. Fails with
+    /// `Unavailable` if no leader with a majority gives a read index, or this node does not reach
+    /// it in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
         let unavailable = |reason: &str| ProposeError::Unavailable {
@@ -183,7 +184,8 @@ impl Inner {
         if let Err(not) = self.confirm(deadline).await {
             return not;
         }
-        // This state includes everything acked. The clone shares the parts that the command does not change.
+        // This state includes everything acked. The clone shares the parts that the command does
+        // not change.
         let (next, mut state) = {
             let view = self.view.borrow();
             (view.next, State::clone(&view.state))
@@ -225,12 +227,14 @@ impl Inner {
         }
     }
 
-    /// How long a command of this size may take to be replicated, behind the entries that are under way.
+    /// How long a command of this size may take to be replicated, behind the entries that are under
+    /// way.
     fn commit_wait(&self, bytes: usize) -> Duration {
         CONTROL_COMMIT_WAIT + transfer_time(bytes + self.log.uncommitted_bytes())
     }
 
-    /// Waits until a majority confirms that this node leads, and it has applied everything committed before.
+    /// Waits until a majority confirms that this node leads, and it has applied everything
+    /// committed before.
     async fn confirm(&self, deadline: Instant) -> Result<(), Proposed> {
         let next = self.read_index(deadline).await?;
         if self.shows(next, left(deadline)).await {
@@ -240,7 +244,8 @@ impl Inner {
         }
     }
 
-    /// Waits until a majority confirms that this node leads. Returns an index after all that was committed before.
+    /// Waits until a majority confirms that this node leads. Returns an index after all that was
+    /// committed before.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, Proposed> {
         let began = time::mono();
         while !left(deadline).is_zero() {
@@ -262,14 +267,16 @@ impl Inner {
         Err(self.not_confirmed())
     }
 
-    /// openraft ignores responses that take longer than a heartbeat interval, but they confirm the lead just as well.
+    /// openraft ignores responses that take longer than a heartbeat interval, but they confirm the
+    /// lead just as well.
     fn read_index_confirmed_since(&self, began: Instant) -> Option<u64> {
         let ballot = self.leads()?;
         self.matched
             .held_since(ballot, &self.members(), time::mono())
             .filter(|since| *since >= began)?;
 
-        // Only an entry of its own term shows that a leader knows all that its predecessors have committed.
+        // Only an entry of its own term shows that a leader knows all that its predecessors have
+        // committed.
         let committed = self
             .log
             .committed()

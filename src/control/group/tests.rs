@@ -58,7 +58,8 @@ impl Net {
             && !weather.frozen.contains(&to)
     }
 
-    /// When a message that is sent now arrives. The slow line has 1 Mbit/s, a round trip of 300 ms and an endless queue.
+    /// When a message that is sent now arrives. The slow line has 1 Mbit/s, a round trip of 300 ms
+    /// and an endless queue.
     fn arrival(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
         let mut weather = self.weather.lock();
         let (node, busy_until) = weather
@@ -240,7 +241,8 @@ impl Cluster {
         self.net.nodes.lock().values().cloned().collect()
     }
 
-    /// As a process that is killed: its journal is not closed. What it had written is there for the next life.
+    /// As a process that is killed: its journal is not closed. What it had written is there for the
+    /// next life.
     async fn kill(&mut self, node: u64) {
         let group = self.net.nodes.lock().remove(&node).unwrap();
         group.0.stop();

@@ -1,5 +1,6 @@
-//! Runs the periodic work of the group: elections, heartbeats of a leader with a slow disk, queries for the leader's
-//! progress, and snapshots. It ends the process if the group has stopped by itself.
+//! Runs the periodic work of the group: elections, heartbeats of a leader with a slow disk, queries
+//! for the leader's progress, and snapshots. It ends the process if the group has stopped by
+//! itself.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -15,8 +16,8 @@ use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::Step;
 
-/// How often a node asks the leader for its progress. Operator access needs a response at most two seconds old, so
-/// three may be lost.
+/// How often a node asks the leader for its progress. Operator access needs a response at most two
+/// seconds old, so three may be lost.
 const CONTROL_CONTACT_EVERY: Duration = Duration::from_millis(500);
 /// While no election can be due sooner, and the leader waits for no write.
 const CONTROL_TICK_CALM: Duration = Duration::from_millis(250);

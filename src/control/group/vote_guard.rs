@@ -1,6 +1,6 @@
 //! The vote guard stops a node from voting while it may have lost earlier votes or entries
-//! (`proto::cluster::durability::VoteGuard`). `node` detects such a loss by asking peers what they remember of this
-//! node's journals.
+//! (`proto::cluster::durability::VoteGuard`). `node` detects such a loss by asking peers what they
+//! remember of this node's journals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,7 +49,8 @@ impl Group {
             .then_some(voters)
     }
 
-    /// Asks the other voters for their status. Returns those that the newest response names, and all responses.
+    /// Asks the other voters for their status. Returns those that the newest response names, and
+    /// all responses.
     ///
     /// This node's own list may be outdated, and it must not wait for a voter that was replaced.
     async fn survey(&self, within: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {

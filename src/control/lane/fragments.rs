@@ -1,5 +1,6 @@
-//! Sends a large request in fragments, a few at a time. In one piece it would occupy a slow line for seconds. Heartbeats
-//! and pings would wait behind it, so the leader would lose its lead, and the connection would count as dead.
+//! Sends a large request in fragments, a few at a time. In one piece it would occupy a slow line
+//! for seconds. Heartbeats and pings would wait behind it, so the leader would lose its lead, and
+//! the connection would count as dead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -23,7 +24,8 @@ const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const MEASURED_BYTES_MIN: usize = 2 * WINDOW * FRAGMENT_BYTES;
 /// How long a measured throughput counts. Large requests are rare, so a new one may not come.
 const THROUGHPUT_KEPT: Duration = Duration::from_secs(600);
-/// Transfers kept for each peer. It sends one at a time, but may begin the next before the last one is claimed.
+/// Transfers kept for each peer. It sends one at a time, but may begin the next before the last one
+/// is claimed.
 const TRANSFERS_KEPT: usize = 4;
 
 /// The transfers to one peer.

@@ -1,5 +1,6 @@
-//! Implements openraft's network. openraft gives up on an append after one heartbeat interval, and at once sends the same
-//! entries again. So each append runs in a task that outlives the call, and a retry waits for that task.
+//! Implements openraft's network. openraft gives up on an append after one heartbeat interval, and
+//! at once sends the same entries again. So each append runs in a task that outlives the call, and
+//! a retry waits for that task.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -31,8 +32,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT;
 use ringfort_base::time;
 
-/// The timeout of an append is three round trips within these bounds. A heartbeat has the longest, because it measures
-/// the round trip.
+/// The timeout of an append is three round trips within these bounds. A heartbeat has the longest,
+/// because it measures the round trip.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// No round trip is measured before the first introduction.
@@ -77,7 +78,8 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Link {
-    /// Sends entries or a part of a snapshot, once the peer has checked that they continue its history.
+    /// Sends entries or a part of a snapshot, once the peer has checked that they continue its
+    /// history.
     async fn replicate(
         &self,
         to: NodeId,
@@ -91,7 +93,8 @@ impl Link {
 
         let response = self.ask(to, request, within).await?;
         if response == Response::NotIntroduced {
-            // The peer has restarted, or this node has not applied its announcement of a new release yet.
+            // The peer has restarted, or this node has not applied its announcement of a new
+            // release yet.
             *self.peer(to).introduced.lock().await = None;
             self.introduce(to, ballot).await?;
         }
@@ -169,7 +172,8 @@ impl Link {
             *self.peer(to).round_trip.lock() = Some(asked.elapsed());
         }
 
-        // Record the match index before openraft sees the response, so that the commit check finds it.
+        // Record the match index before openraft sees the response, so that the commit check finds
+        // it.
         let matched = match response {
             Response::Appended(Appended::All) => last,
             Response::Appended(Appended::UpTo(upto)) => upto,
@@ -204,7 +208,8 @@ impl Peer {
         })
     }
 
-    /// Returns the response, and the last entry of the request that it belongs to. A retry may have more entries.
+    /// Returns the response, and the last entry of the request that it belongs to. A retry may have
+    /// more entries.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<Types>,

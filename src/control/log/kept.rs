@@ -1,4 +1,5 @@
-//! Holds the log entries since the last purge in memory. Their journal positions show which part of the journal can go.
+//! Holds the log entries since the last purge in memory. Their journal positions show which part of
+//! the journal can go.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -103,8 +104,9 @@ impl LogCache {
         Ok(())
     }
 
-    /// Bridges a gap before the entry `index` with the snapshot, and returns whether that covers it. Releases before
-    /// 0.6.0 wrote no `Base` for a snapshot that they found beside an empty log.
+    /// Bridges a gap before the entry `index` with the snapshot, and returns whether that covers
+    /// it. Releases before 0.6.0 wrote no `Base` for a snapshot that they found beside an empty
+    /// log.
     fn skip_to(&mut self, index: u64) -> bool {
         let is_ahead = self.last().is_none_or(|last| last.index < index);
         let is_covered = is_ahead
@@ -118,8 +120,9 @@ impl LogCache {
         is_covered
     }
 
-    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log. A log that ends
-    /// before the snapshot stays as it is, so that openraft purges it and the journal gets the `Base`.
+    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log.
+    /// A log that ends before the snapshot stays as it is, so that openraft purges it and the
+    /// journal gets the `Base`.
     pub fn settle(&mut self) -> Result<(), JournalError> {
         let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
         if next(self.purged) > next(self.snapshot) {
@@ -270,8 +273,8 @@ impl LogCache {
         self.members = self.members.split_off(&(upto + 1));
     }
 
-    /// The position from which the journal must be replayed, once the base record with these sequences has replaced
-    /// older ones.
+    /// The position from which the journal must be replayed, once the base record with these
+    /// sequences has replaced older ones.
     pub fn oldest_needed(&mut self, base: &[Sequence]) -> Option<Position> {
         let at_base = self.begins(Group::With(*base.first()?))?;
         let needed = match self.lines.values().next() {

@@ -6,8 +6,8 @@ use crate::types::{Ballot, Id, Line};
 use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 
-/// The stored format. A new variant or command does not change it. Format 1 held the bare commands of a single node
-/// without Raft.
+/// The stored format. A new variant or command does not change it. Format 1 held the bare commands
+/// of a single node without Raft.
 pub const VERSION: u8 = 3;
 pub const CONTEXT: &[u8] = b"control record";
 
@@ -21,8 +21,8 @@ pub enum Record {
     Truncate {
         since: u64,
     },
-    /// Entries up to here are in a snapshot. It repeats the vote and commit index, so that earlier records can be
-    /// purged.
+    /// Entries up to here are in a snapshot. It repeats the vote and commit index, so that earlier
+    /// records can be purged.
     Base(Base),
     /// Entries up to here are committed.
     Committed(Id),

@@ -1,7 +1,9 @@
-//! Rebuilds a damaged control directory from the snapshot, the [copy](crate::copy) and the intact groups of the journal.
+//! Rebuilds a damaged control directory from the snapshot, the [copy](crate::copy) and the intact
+//! groups of the journal.
 //!
-//! A member keeps only what is certainly committed, gives up its vote, and gets the rest from the leader. That loses
-//! nothing, so it happens at the start. A single node applies every readable entry, once an operator accepts the loss.
+//! A member keeps only what is certainly committed, gives up its vote, and gets the rest from the
+//! leader. That loses nothing, so it happens at the start. A single node applies every readable
+//! entry, once an operator accepts the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,8 +38,8 @@ const AUDITED_LOSSES_MAX: usize = 20;
 /// What a lost entry may have been.
 const CONSEQUENCES: &str = "check buckets, tokens, users, fleets, documents and settings";
 
-/// Replaces the control directory of a member if it is damaged, and returns the damage and where the old files are.
-/// Damage on a single node is an error.
+/// Replaces the control directory of a member if it is damaged, and returns the damage and where
+/// the old files are. Damage on a single node is an error.
 pub fn heal_member(
     dir: &Path,
     birth: Birth,
@@ -58,7 +60,8 @@ pub fn heal_member(
     Ok(Some((damage, aside)))
 }
 
-/// The losses of the repair that made this state, as its last audit entry names them. A member has none.
+/// The losses of the repair that made this state, as its last audit entry names them. A member has
+/// none.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     let entry = state
         .audit
@@ -84,7 +87,8 @@ pub(super) struct Remains {
 
 struct Found {
     line: Line,
-    /// Counts the earlier gaps in the journal. A record that removed this entry may have been in a later one.
+    /// Counts the earlier gaps in the journal. A record that removed this entry may have been in a
+    /// later one.
     stretch: u64,
     is_committed: bool,
 }
@@ -172,13 +176,14 @@ impl Remains {
         }
     }
 
-    /// The directory of the data journal, which holds what this node knows beside the control state.
+    /// The directory of the data journal, which holds what this node knows beside the control
+    /// state.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
 
-    /// The state from which a member starts again, or `None` on a single node. Fails on a member that no longer knows
-    /// where its peers are.
+    /// The state from which a member starts again, or `None` on a single node. Fails on a member
+    /// that no longer knows where its peers are.
     pub fn for_member(&self) -> Result<Option<Snapshot>, JournalError> {
         let me = self.birth.node;
         let mut start = self.base.clone();
@@ -226,7 +231,8 @@ impl Remains {
     }
 
     pub fn rejoin(&self, aside: &Path, start: &Snapshot) -> Result<(), JournalError> {
-        // First, because the new journal holds none of the votes and entries that this node has acknowledged.
+        // First, because the new journal holds none of the votes and entries that this node has
+        // acknowledged.
         MemoryFile::open(&self.journal_dir())
             .and_then(|(memory, _)| memory.change(|known| known.pledge_broken = true))
             .map_err(JournalError::io(
@@ -241,7 +247,8 @@ impl Remains {
         aside: &Path,
         find_evidence: &FindEvidence<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Damaged marks are the doctor's next finding, and only a state without a copy depends on them.
+        // Damaged marks are the doctor's next finding, and only a state without a copy depends on
+        // them.
         let adopted = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted));
         let mut repair = Repair {
@@ -330,7 +337,8 @@ struct Repair {
     current: Snapshot,
     /// The layout version that the node had adopted.
     adopted: u64,
-    /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them the log has issued.
+    /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them
+    /// the log has issued.
     unknown_buckets: Option<Range<u32>>,
     lost: Vec<String>,
 }
@@ -395,7 +403,8 @@ impl Repair {
         });
         let change = format!("the change that {}", command.in_words_at(old));
         if let Err(refused) = raised.and_then(|()| new.apply(Command::clone(command))) {
-            // The node's own records, such as the runs of a task, would bury the operator's changes.
+            // The node's own records, such as the runs of a task, would bury the operator's
+            // changes.
             let is_operators =
                 matches!(**command, Command::Ordered { .. } | Command::Audited { .. });
             return self
@@ -410,7 +419,8 @@ impl Repair {
             ));
         }
 
-        // A whole restore first marks the cluster as a copy. If that entry is lost, the site's servers must not be called.
+        // A whole restore first marks the cluster as a copy. If that entry is lost, the site's
+        // servers must not be called.
         if new.sections.restored_ms > old.sections.restored_ms && !new.is_restored_copy() {
             let made = time::rfc3339(new.sections.restored_ms);
             new.sections.restored_copy = Some(RestoredCopy {

@@ -1,4 +1,5 @@
-//! A child process that is known only by its pid, so that a launcher can adopt the child of the one that it has replaced.
+//! A child process that is known only by its pid, so that a launcher can adopt the child of the one
+//! that it has replaced.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;

@@ -1,5 +1,5 @@
-//! Keeps the last output of a release that the launcher started. If the release crashes together with its supervisor,
-//! this output is all that a crash report can show.
+//! Keeps the last output of a release that the launcher started. If the release crashes together
+//! with its supervisor, this output is all that a crash report can show.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -31,7 +31,8 @@ pub struct StderrTail {
 }
 
 impl StderrTail {
-    /// Captures the command's standard error. If no pipe or thread can be created, the command is left unchanged.
+    /// Captures the command's standard error. If no pipe or thread can be created, the command is
+    /// left unchanged.
     pub fn capture(command: &mut Command) -> Self {
         let piped = io::pipe().and_then(|(reader, writer)| Ok((Self::follow(reader)?, writer)));
         let Ok((tail, writer)) = piped else {

@@ -1,6 +1,6 @@
-//! Probation checks a new release as devices would see it. The release must respond, be ready, serve reads and stay
-//! within its error limit. Its memory must stay within twice that of the previous release, plus a margin. The checks
-//! use the control socket.
+//! Probation checks a new release as devices would see it. The release must respond, be ready,
+//! serve reads and stay within its error limit. Its memory must stay within twice that of the
+//! previous release, plus a margin. The checks use the control socket.
 
 use std::time::Duration;
 
@@ -15,23 +15,27 @@ use ringfort_cli::output::Failure;
 use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
-/// How long the release may take to become ready. That takes a second after a clean stop, but after a power cut the
-/// journal is replayed first.
+/// How long the release may take to become ready. That takes a second after a clean stop, but after
+/// a power cut the journal is replayed first.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_secs(1);
-/// How many consecutive checks may fail transiently, for example because another machine is briefly unreachable.
+/// How many consecutive checks may fail transiently, for example because another machine is briefly
+/// unreachable.
 const TRANSIENT_FAILURES_MAX: u32 = 5;
-/// Fewer errors than this are not significant. Beyond that, one request in [`REQUESTS_PER_ERROR`] may fail.
+/// Fewer errors than this are not significant. Beyond that, one request in [`REQUESTS_PER_ERROR`]
+/// may fail.
 const ERRORS_MIN: u64 = 10;
 const REQUESTS_PER_ERROR: u64 = 50;
 /// Memory that a release may use beyond twice that of the previous one.
 const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
-/// The environment variable that sets the probation's length in seconds. Only debug builds honour it.
+/// The environment variable that sets the probation's length in seconds. Only debug builds honour
+/// it.
 const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 
-/// Monitors a release that has just been started, and returns the reason if it fails. Passes at once without a `trial`.
+/// Monitors a release that has just been started, and returns the reason if it fails. Passes at
+/// once without a `trial`.
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let Some(trial) = trial else { return Ok(()) };
     let (lasts, start_timeout) = durations();
@@ -47,7 +51,8 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     }
 
     let worker = worker_pid(client).await?;
-    // Take a baseline, so that requests which were refused before the release was ready do not count.
+    // Take a baseline, so that requests which were refused before the release was ready do not
+    // count.
     let before = request_counts(&get_text(client, "/metrics").await?);
 
     let until = time::mono() + lasts;

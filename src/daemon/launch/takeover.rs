@@ -1,8 +1,9 @@
-//! Replaces this process by the program of a newer release, once the way back from that release is closed. This keeps the
-//! launcher and the commands current where the service cannot write the installed program, as in a container.
+//! Replaces this process by the program of a newer release, once the way back from that release is
+//! closed. This keeps the launcher and the commands current where the service cannot write the
+//! installed program, as in a container.
 //!
-//! A slot runs only as the user who owns it. For root's commands, root replaces the installed program instead
-//! (`cli::install::replace`).
+//! A slot runs only as the user who owns it. For root's commands, root replaces the installed
+//! program instead (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -28,10 +29,11 @@ use ringfort_store::{data_dir, slots};
 /// The environment variable with the [`LauncherState`].
 const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 
-/// What a running launcher passes to the launcher of the next release. Fields may only be added, with a default.
+/// What a running launcher passes to the launcher of the next release. Fields may only be added,
+/// with a default.
 ///
-/// It includes what the launcher needs of the configuration, because an invalid edit of that file must not end a running
-/// service.
+/// It includes what the launcher needs of the configuration, because an invalid edit of that file
+/// must not end a running service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LauncherState {
     /// Child processes inherit the variable, and ignore it by this field.
@@ -57,9 +59,11 @@ impl LauncherState {
     }
 }
 
-/// Executes the command line with the release that has replaced this program. Returns if there is none.
+/// Executes the command line with the release that has replaced this program. Returns if there is
+/// none.
 ///
-/// It runs before the command line and the configuration are parsed, because both may be valid only for that release.
+/// It runs before the command line and the configuration are parsed, because both may be valid only
+/// for that release.
 pub fn delegate(arguments: &[OsString]) {
     // A process of the service runs the release that its parent has chosen.
     if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE]
@@ -123,7 +127,8 @@ fn newer_commands(data: &Path) -> Option<String> {
     is_replaced.then_some(takeover.release)
 }
 
-/// Fails if a slot's program is damaged. As the launcher it would crash without a report, and take the commands with it.
+/// Fails if a slot's program is damaged. As the launcher it would crash without a report, and take
+/// the commands with it.
 pub fn probe(data: &Path, release: &str) -> io::Result<()> {
     let program = slots::program(data, release);
     let mut command = Command::new(&program);

@@ -1,4 +1,5 @@
-//! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the devices.
+//! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the
+//! devices.
 
 use super::groups;
 use crate::alarms::Alarms;

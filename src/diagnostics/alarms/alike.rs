@@ -1,4 +1,5 @@
-//! Detects an alarm that all machines raise at once. A shared cause is then likelier than independent failures.
+//! Detects an alarm that all machines raise at once. A shared cause is then likelier than
+//! independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,8 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_shared};
 use ringfort_proto::resource;
 
-/// The fewest machines for which a shared cause is suggested. Two machines may have the same problem by chance.
+/// The fewest machines for which a shared cause is suggested. Two machines may have the same
+/// problem by chance.
 const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
@@ -75,8 +77,8 @@ impl Alarms {
         }
     }
 
-    /// Merges the collected alarms that have the same shared code. Two alarms stay separate if each names a sink, token
-    /// or bucket that the other does not.
+    /// Merges the collected alarms that have the same shared code. Two alarms stay separate if each
+    /// names a sink, token or bucket that the other does not.
     pub(super) fn merge_shared_of_all(&self, all: &mut AllAlarms) {
         let is_shared = |it: &AlarmDocument| {
             it.node.is_some()
@@ -176,8 +178,8 @@ fn cluster_wide_codes<'c>(
         by_code.entry(code).or_default().insert(node);
     }
 
-    // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do not point to a shared
-    // disk or host.
+    // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do
+    // not point to a shared disk or host.
     by_code.retain(|code, _| {
         !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared())
     });

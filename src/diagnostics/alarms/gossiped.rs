@@ -1,5 +1,5 @@
-//! Reads the alarm codes that peers gossip. The codes arrive without a request, and are all that is known once a peer
-//! stops responding to requests.
+//! Reads the alarm codes that peers gossip. The codes arrive without a request, and are all that is
+//! known once a peer stops responding to requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +16,8 @@ use ringfort_runtime::join::join_all;
 pub(super) type FirstReported = BTreeMap<Key, WallTime>;
 
 impl Alarms {
-    /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one request to each reporting
-    /// node.
+    /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one
+    /// request to each reporting node.
     pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.said_by).collect();
         let requests = reporters.into_iter().map(|node| async move {

@@ -11,8 +11,8 @@ use ringfort_proto::resource::{CallerName, ResourceKind};
 /// The most groups that one alarm names. The table of refusals lists all of them.
 const GROUPS_NAMED_MAX: usize = 4;
 
-/// Describes each cause once. Groups with the same cause are merged, because a removed token may be refused in many
-/// buckets.
+/// Describes each cause once. Groups with the same cause are merged, because a removed token may be
+/// refused in many buckets.
 pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
     let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
@@ -81,7 +81,8 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
                 .get_or_insert_with(|| ResourceKind::Fleet.named(name));
         }
 
-        // A removed or expired token fails in every bucket, so the bucket is not part of the problem.
+        // A removed or expired token fails in every bucket, so the bucket is not part of the
+        // problem.
         let bucket = match group.token_state {
             TokenState::Removed | TokenState::Expired => None,
             TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),

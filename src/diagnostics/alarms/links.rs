@@ -10,16 +10,16 @@ use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
-/// A node that is suspected this often within [`FLAPS_WINDOW`] raises an alarm. One suspicion may be a load spike, and
-/// two may be the same event as seen by two nodes.
+/// A node that is suspected this often within [`FLAPS_WINDOW`] raises an alarm. One suspicion may
+/// be a load spike, and two may be the same event as seen by two nodes.
 const FLAPS_MIN: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const LINK_SLOW: Duration = Duration::from_millis(250);
 /// Broken connections per minute that raise an alarm. A restart causes one or two.
 const BREAKS_MIN: usize = 6;
 
-/// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to the cause, so it
-/// begins with a space.
+/// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to
+/// the cause, so it begins with a space.
 pub(super) fn broken_link(
     node: NodeId,
     member: &Member,
@@ -45,7 +45,8 @@ pub(super) fn broken_link(
     ))
 }
 
-/// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that broke recently.
+/// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that
+/// broke recently.
 pub(super) fn flapping_link(
     node: NodeId,
     member: &Member,
@@ -72,8 +73,8 @@ pub(super) fn flapping_link(
     ))
 }
 
-/// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in bytes a second with the
-/// last large one of the control group.
+/// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in
+/// bytes a second with the last large one of the control group.
 pub(super) fn slow_link(
     node: NodeId,
     member: &Member,
@@ -127,8 +128,8 @@ fn slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> Option<Str
     }
 }
 
-/// `suspicions` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that has several peers
-/// and suspects them all blames its own network.
+/// `suspicions` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that
+/// has several peers and suspects them all blames its own network.
 pub(super) fn flapping_members<'n>(
     me: NodeId,
     suspicions: &BTreeMap<NodeId, usize>,

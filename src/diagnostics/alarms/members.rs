@@ -73,7 +73,8 @@ pub(super) fn down_findings(
             trouble.as_ref().map(describe_trouble).unwrap_or_default()
         );
         let to_do = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
-        // Delay the alarm: a machine that was just killed or frozen also has recent messages for a moment.
+        // Delay the alarm: a machine that was just killed or frozen also has recent messages for a
+        // moment.
         found.push(Finding {
             doubt_ms: 2 * millis(HEARD_LATELY),
             ..Finding::new(Code::MemberDown, subject, cause, to_do)

@@ -1,5 +1,5 @@
-//! Detects a shortage of file descriptors, threads, memory or processor time, and a program file that was replaced or
-//! removed.
+//! Detects a shortage of file descriptors, threads, memory or processor time, and a program file
+//! that was replaced or removed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,13 +12,14 @@ use ringfort_observe::alarm::Finding;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::procfs;
 
-/// The alarm lasts this long after the node hit its limit of open files. Waiting connections make it hit the limit
-/// repeatedly.
+/// The alarm lasts this long after the node hit its limit of open files. Waiting connections make
+/// it hit the limit repeatedly.
 const FILE_LIMIT_WINDOW: Duration = Duration::from_secs(5);
-/// The share of time spent waiting for a processor at which a node is starved. With two programs per core it is 10 %.
+/// The share of time spent waiting for a processor at which a node is starved. With two programs
+/// per core it is 10 %.
 const STARVED_PERCENT: u64 = 40;
-/// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk, which slows
-/// requests.
+/// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
+/// which slows requests.
 const FAULTS_PER_S: u64 = 50;
 
 impl Alarms {

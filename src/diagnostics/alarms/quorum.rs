@@ -24,7 +24,8 @@ impl Alarms {
         let mut found = voter_findings(state, &voters, &self.cluster.live());
         found.extend(replica_finding(state, &self.cluster.reached()));
 
-        // Delay the alarms while this node is starting and still waits for some peers, which may be starting too.
+        // Delay the alarms while this node is starting and still waits for some peers, which may be
+        // starting too.
         let now_ms = SteadyTime::now().as_millis();
         if self
             .cluster
@@ -148,7 +149,8 @@ fn voter_findings(
     found
 }
 
-/// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after one more failure.
+/// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after
+/// one more failure.
 fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin { left, cause } = margin(state, reachable)?;
     let Cause {
@@ -206,8 +208,8 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }
 
-    // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way, and the console's
-    // status badge shows that.
+    // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way,
+    // and the console's status badge shows that.
     let everyone = state.members.keys().copied().collect();
     if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
         let cause = format!(

@@ -1,5 +1,6 @@
-//! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
-//! effect. Otherwise it names the problem code and the clients. It never quotes a request.
+//! Detects that many requests of devices are rejected. Usually another alarm names the cause, and
+//! this one shows the effect. Otherwise it names the problem code and the clients. It never quotes
+//! a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -46,7 +47,8 @@ impl Alarms {
     }
 }
 
-/// The reason, without text that a device chose. A refusal that blames the request may quote a value or a token.
+/// The reason, without text that a device chose. A refusal that blames the request may quote a
+/// value or a token.
 fn reason(many: &ManyRejected, state: &State) -> Option<String> {
     match (many.code, many.fault) {
         (_, Fault::Ours)
@@ -60,7 +62,8 @@ fn reason(many: &ManyRejected, state: &State) -> Option<String> {
     }
 }
 
-/// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead, once it recurs.
+/// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead,
+/// once it recurs.
 fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> {
     many.bucket
         .as_deref()

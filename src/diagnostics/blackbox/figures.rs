@@ -1,5 +1,5 @@
-//! Writes a sample of [`ringfort_observe::figures`] to `blackbox/figures` every ten seconds. The black box
-//! copies it to peers. A full or slow disk loses samples and blocks nothing.
+//! Writes a sample of [`ringfort_observe::figures`] to `blackbox/figures` every ten seconds. The
+//! black box copies it to peers. A full or slow disk loses samples and blocks nothing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,8 @@ use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{Bounds, Writer};
 
-/// The sampling interval. Growth that ends a process spans several samples, and a day of samples takes 5 MiB.
+/// The sampling interval. Growth that ends a process spans several samples, and a day of samples
+/// takes 5 MiB.
 const FIGURES_EVERY: Duration = Duration::from_secs(10);
 /// Bytes of the figures of one node on its disk: three days.
 const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;

@@ -1,5 +1,6 @@
-//! Assembles the last minutes of a node that does not answer from the copies on other nodes: its figures, the end of
-//! its log and timeline, and its crash reports. Any node can do this on request.
+//! Assembles the last minutes of a node that does not answer from the copies on other nodes: its
+//! figures, the end of its log and timeline, and its crash reports. Any node can do this on
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -183,8 +184,9 @@ impl LastMinutes {
         }
     }
 
-    /// The internal state of a member, by number or name, or its last minutes if it does not answer. Fails with
-    /// [`NodeError::PeerUnavailable`] if it does not answer and no other node has data of it.
+    /// The internal state of a member, by number or name, or its last minutes if it does not
+    /// answer. Fails with [`NodeError::PeerUnavailable`] if it does not answer and no other node
+    /// has data of it.
     pub async fn inside(&self, which: &str) -> Result<InsideView, NodeError> {
         let node = self.control.node_named(which)?;
         let why = match self.introspection.inside_of(node).await {
@@ -283,7 +285,8 @@ impl LastMinutes {
         looks.values().skip(skip).map(LookView::of).collect()
     }
 
-    /// Returns the cached result at once, and refreshes it in the background if it is old. For live pages.
+    /// Returns the cached result at once, and refreshes it in the background if it is old. For live
+    /// pages.
     pub fn around_lately(self: &Arc<Self>, node: NodeId) -> Arc<Around> {
         let state = self.control.state();
         let mut watched = self.cache.lock();

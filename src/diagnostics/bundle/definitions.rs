@@ -1,4 +1,5 @@
-//! The buckets, indexes and tokens of the cluster, for a bundle. Other features bring their definitions in their own files.
+//! The buckets, indexes and tokens of the cluster, for a bundle. Other features bring their
+//! definitions in their own files.
 
 use serde_json::{Value, json};
 

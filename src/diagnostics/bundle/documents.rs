@@ -1,4 +1,5 @@
-//! Reads the documents of a bundle. Any of them, and any field, may be missing: a collector failed, or another release answered.
+//! Reads the documents of a bundle. Any of them, and any field, may be missing: a collector failed,
+//! or another release answered.
 
 use std::collections::BTreeMap;
 

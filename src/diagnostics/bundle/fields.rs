@@ -1,5 +1,5 @@
-//! Decides which fields of documents may leave the site. A field that `fields.txt` does not declare is left out, so
-//! that a new field cannot leak a secret unnoticed.
+//! Decides which fields of documents may leave the site. A field that `fields.txt` does not declare
+//! is left out, so that a new field cannot leak a secret unnoticed.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,8 @@ const OF_CUSTOMER: [&str; 35] = [
 enum Class {
     /// May leave unchanged. Names in its text are hidden on request.
     Public,
-    /// If it is one word, Ringfort has chosen it from a fixed set, so it is no name. Otherwise like [`Self::Public`].
+    /// If it is one word, Ringfort has chosen it from a fixed set, so it is no name. Otherwise like
+    /// [`Self::Public`].
     Keyword,
     /// Identifies a person or thing at the customer.
     Identifying,

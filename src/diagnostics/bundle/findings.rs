@@ -1,6 +1,6 @@
-//! The first section of a bundle's report: each cause once, with its evidence, its consequences and what remains
-//! unknown. An alarm is one machine's view of one moment, so this module combines the views and history of all
-//! machines. Its only input is the bundle's JSON documents.
+//! The first section of a bundle's report: each cause once, with its evidence, its consequences and
+//! what remains unknown. An alarm is one machine's view of one moment, so this module combines the
+//! views and history of all machines. Its only input is the bundle's JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -180,7 +180,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| parent(&alarms, alarm).is_none())
     {
-        // Shared alarms with the same cause were merged when they were collected, so do not group the remaining ones.
+        // Shared alarms with the same cause were merged when they were collected, so do not group
+        // the remaining ones.
         let is_shared = Code::named(&text(root, "/code")).is_some_and(Code::is_shared);
         let is_alike = |other: &&Value| {
             !is_shared
@@ -262,7 +263,8 @@ fn alarm_facts(alarm: &Value) -> AlarmFacts {
     parse_at(alarm, "/facts").unwrap_or_else(|| AlarmFacts::from_cause(&text(alarm, "/cause")))
 }
 
-/// For an alarm that a machine raises about itself: the machine's name, and the cause without that name.
+/// For an alarm that a machine raises about itself: the machine's name, and the cause without that
+/// name.
 fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     let name = alarm_facts(alarm).machine?;
     let cause = alarm.get("cause")?.as_str()?;
@@ -270,7 +272,8 @@ fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     Some((name, cause.strip_prefix(&prefix).unwrap_or(cause)))
 }
 
-/// Makes one finding of the same alarm on several machines. Texts that differ from the first are kept as evidence.
+/// Makes one finding of the same alarm on several machines. Texts that differ from the first are
+/// kept as evidence.
 fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
     let since = all
         .iter()
@@ -364,8 +367,8 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     limited.collect()
 }
 
-/// Reports pools that are nearly full. A full pool closes idle connections or ends long polls early, which no client
-/// reports as an error.
+/// Reports pools that are nearly full. A full pool closes idle connections or ends long polls
+/// early, which no client reports as an error.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full = list(documents, "requests", "/pools")
         .iter()
@@ -391,8 +394,8 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     }]
 }
 
-/// Reports operators' commands that are still in force, such as a drain or a pause. They raise no alarm and are easily
-/// forgotten.
+/// Reports operators' commands that are still in force, such as a drain or a pause. They raise no
+/// alarm and are easily forgotten.
 fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
@@ -461,7 +464,8 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     found
 }
 
-/// One finding for each combination of machine and crash fingerprint, except for errors that a current finding has.
+/// One finding for each combination of machine and crash fingerprint, except for errors that a
+/// current finding has.
 fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
@@ -582,7 +586,8 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
     }
 }
 
-/// The first frames of the crashed thread, without those of the panic machinery, a lock or the C library.
+/// The first frames of the crashed thread, without those of the panic machinery, a lock or the C
+/// library.
 fn telling_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
     let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
@@ -618,7 +623,8 @@ fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {
     ))
 }
 
-/// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the loss may remain.
+/// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the
+/// loss may remain.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
     let data = entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
@@ -646,7 +652,8 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
             ..Finding::default()
         });
 
-    // Damage that a machine repairs from a local second copy is not in the timeline, so search the log for it.
+    // Damage that a machine repairs from a local second copy is not in the timeline, so search the
+    // log for it.
     let is_damage = |line: &&Value| {
         text(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
@@ -670,7 +677,8 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
     data.chain(repaired).chain(machines).collect()
 }
 
-/// The last cleared alarm of each code and machine, without those that only repeat that a machine was gone.
+/// The last cleared alarm of each code and machine, without those that only repeat that a machine
+/// was gone.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
     let vanished = entries(documents, "alarm_cleared")

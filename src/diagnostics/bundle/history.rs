@@ -1,5 +1,5 @@
-//! Records which bundle went to whom and when, in the audit log. Bundles are often made when the cluster has no
-//! majority and cannot write that log. The machine then uses a local file.
+//! Records which bundle went to whom and when, in the audit log. Bundles are often made when the
+//! cluster has no majority and cannot write that log. The machine then uses a local file.
 
 use std::fs;
 use std::io;
@@ -23,11 +23,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant to explain.
+/// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant
+/// to explain.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The steps that could not be written to the audit log, as a JSON list of [`Step`].
 const UNAUDITED_FILE: &str = "bundles/unaudited.json";
-/// The most steps that are stored in [`UNAUDITED_FILE`] or shown: more than a year of support cases.
+/// The most steps that are stored in [`UNAUDITED_FILE`] or shown: more than a year of support
+/// cases.
 const STEPS_MAX: usize = 100;
 
 /// One entry in the history of bundles: a user made, downloaded or sent a bundle.
@@ -126,7 +128,8 @@ impl Bundles {
         }
     }
 
-    /// The oldest step in the local file, after `audited` is removed from it. `None` also if the disk fails.
+    /// The oldest step in the local file, after `audited` is removed from it. `None` also if the
+    /// disk fails.
     async fn oldest_unaudited(self: &Arc<Self>, audited: Option<Step>) -> Option<Step> {
         let this = self.clone();
         let doing = "reading who got bundles";
@@ -134,7 +137,8 @@ impl Bundles {
             let _guard = this.noting.lock();
             let path = this.disk.dir().join(UNAUDITED_FILE);
 
-            // A file that cannot be rewritten must not put the same step into the audit again and again.
+            // A file that cannot be rewritten must not put the same step into the audit again and
+            // again.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
             let mut steps = read(&path).map_err(|source| NodeError::Io { doing, source })?;
             if let Some(audited) = audited.filter(|it| steps.contains(it)) {
@@ -179,7 +183,8 @@ impl Bundles {
     }
 }
 
-/// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
+/// The last steps, newest first. Reads of single files fill at most half of the list, so they
+/// cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut read_quota = 0..STEPS_MAX / 2;
     let action = |step: &Step| {

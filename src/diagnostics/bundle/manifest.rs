@@ -1,4 +1,5 @@
-//! The files of a bundle, each with its line of the manifest: size, hash, source, duration, and what was cut.
+//! The files of a bundle, each with its line of the manifest: size, hash, source, duration, and
+//! what was cut.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Replaces the customer's names and addresses with pseudonyms. A name has the same pseudonym in every bundle of a
-//! cluster. Only the bundle's maker and admins learn what it stands for.
+//! Replaces the customer's names and addresses with pseudonyms. A name has the same pseudonym in
+//! every bundle of a cluster. Only the bundle's maker and admins learn what it stands for.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use ringfort_proto::resource::{USERS, VISITORS};
 const NAME_LETTERS_MIN: usize = 2;
 /// The common words of Ringfort's messages. Any other name is hidden wherever it stands.
 const OWN_WORDS: &str = include_str!("words.txt");
-/// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose texts come
-/// without typed resources.
+/// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose
+/// texts come without typed resources.
 const NAMED: [&str; 14] = [
     "document `",
     "index `",
@@ -51,7 +51,8 @@ pub struct Hidden {
 }
 
 impl Names {
-    /// Hides every name that the cluster knows, and those that typed fields of the bundle's `documents` hold.
+    /// Hides every name that the cluster knows, and those that typed fields of the bundle's
+    /// `documents` hold.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
             let host = member
@@ -148,7 +149,8 @@ impl Names {
             return text.to_owned();
         };
         let text = &hidden.without_private(text);
-        // A prefix may contain any character, and the text may be cut short, so all the rest is hidden.
+        // A prefix may contain any character, and the text may be cut short, so all the rest is
+        // hidden.
         let Some((before, areas)) = text.split_once(TOKEN_AREAS) else {
             return hidden.without_names(text);
         };
@@ -180,8 +182,9 @@ impl Names {
     }
 }
 
-/// Whether one of [`OWN_WORDS`] stands between two texts as a word, although something has that name. Where Ringfort
-/// writes a name, it is quoted, the author before a colon, a whole value, or part of a path or a command.
+/// Whether one of [`OWN_WORDS`] stands between two texts as a word, although something has that
+/// name. Where Ringfort writes a name, it is quoted, the author before a colon, a whole value, or
+/// part of a path or a command.
 fn is_own_word(before: &str, behind: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -210,7 +213,8 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
-/// Finds the resources of alarms and events, and the buckets of refused requests. They need not exist in the cluster.
+/// Finds the resources of alarms and events, and the buckets of refused requests. They need not
+/// exist in the cluster.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields
@@ -241,7 +245,8 @@ impl Hidden {
         pseudonym
     }
 
-    /// Hides what `difference::private` has marked. A text that was cut short may lack the closing mark.
+    /// Hides what `difference::private` has marked. A text that was cut short may lack the closing
+    /// mark.
     fn without_private(&mut self, text: &str) -> String {
         let mut parts = text.split('“');
         let mut shown = parts.next().unwrap_or_default().to_owned();

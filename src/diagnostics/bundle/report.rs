@@ -1,5 +1,6 @@
-//! Renders the HTML report of a bundle, which opens in any browser without a network or our software. Problems come
-//! first, ordered by cause. The report uses only the documents beside it, so it cannot reveal more than they do.
+//! Renders the HTML report of a bundle, which opens in any browser without a network or our
+//! software. Problems come first, ordered by cause. The report uses only the documents beside it,
+//! so it cannot reveal more than they do.
 
 mod features;
 
@@ -320,7 +321,8 @@ fn table(
     }
 }
 
-/// The internal state of a machine. Of the configuration it shows only values that differ from the default.
+/// The internal state of a machine. Of the configuration it shows only values that differ from the
+/// default.
 fn inside(machine: &Value) -> Table {
     let name = text(machine, "/name");
     let mut rows = Vec::new();
@@ -381,7 +383,8 @@ fn inside(machine: &Value) -> Table {
     }
 }
 
-/// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of both.
+/// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of
+/// both.
 const CHARTS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),

@@ -1,6 +1,6 @@
-//! Scans a bundle for secrets before it may leave. It looks for every secret that this machine knows, as plain text,
-//! hex, base64 or part of a URL. Text that is shaped like a token is masked instead: anybody can make some up, and that
-//! must not stop a bundle.
+//! Scans a bundle for secrets before it may leave. It looks for every secret that this machine
+//! knows, as plain text, hex, base64 or part of a URL. Text that is shaped like a token is masked
+//! instead: anybody can make some up, and that must not stop a bundle.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,8 @@ use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_proto::log::sink;
 use ringfort_runtime::settings::Settings;
 
-/// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of a PEM file.
+/// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of
+/// a PEM file.
 const PIECE_BYTES: usize = 12;
 /// The fewest characters after the prefix that make a token.
 const TOKEN_LETTERS_MIN: usize = 40;
@@ -36,7 +37,8 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. Blocks.
+    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration.
+    /// Blocks.
     pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
         let password = settings
@@ -58,7 +60,8 @@ impl Secrets {
         )
     }
 
-    /// The secrets of a data directory and of the control state, and `further` ones with their names.
+    /// The secrets of a data directory and of the control state, and `further` ones with their
+    /// names.
     pub fn of(data: &Path, state: &State, further: &[(&'static str, &str)]) -> Self {
         let files = fs::read_dir(data.join("identity"))
             .into_iter()
@@ -149,7 +152,8 @@ impl Secrets {
                 }
             }
         }
-        // Match only long passwords, and only whole: a password may consist of words that every bundle contains.
+        // Match only long passwords, and only whole: a password may consist of words that every
+        // bundle contains.
         for (name, password) in passwords
             .into_iter()
             .filter(|(_, password)| password.len() >= PIECE_BYTES)
@@ -200,7 +204,8 @@ fn mask(text: &str, prefix: &str) -> String {
     shown + rest
 }
 
-/// The secret number of a private key, without the parts that every key file or the certificate also has.
+/// The secret number of a private key, without the parts that every key file or the certificate
+/// also has.
 fn private(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text

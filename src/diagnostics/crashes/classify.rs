@@ -1,4 +1,5 @@
-//! Builds every crash report: the kind of end, the reason in words, and what was recorded before it.
+//! Builds every crash report: the kind of end, the reason in words, and what was recorded before
+//! it.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;

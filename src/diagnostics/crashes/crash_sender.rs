@@ -1,6 +1,6 @@
-//! The crash sender is a short-lived process that sends a crash report to other nodes while its node has no worker. It
-//! gets the report on standard input. From the data directory it reads only the node's identity and the peer list, and
-//! it does not take the directory's lock.
+//! The crash sender is a short-lived process that sends a crash report to other nodes while its
+//! node has no worker. It gets the report on standard input. From the data directory it reads only
+//! the node's identity and the peer list, and it does not take the directory's lock.
 
 use std::io::Read;
 use std::path::Path;
@@ -30,7 +30,8 @@ use ringfort_store::{data_dir, identity};
 const CRASH_SENDER_TURN: Duration = Duration::from_secs(3);
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
-/// The environment variable that makes a process a crash sender. The report is on its standard input.
+/// The environment variable that makes a process a crash sender. The report is on its standard
+/// input.
 pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
 
 const PEERS: &str = "blackbox/peers.json";
@@ -111,8 +112,8 @@ impl CrashReports {
     }
 }
 
-/// Sends the report on standard input to two peers, or to all if there are fewer, and returns the exit status. The next
-/// worker retries an undelivered report if it is on disk.
+/// Sends the report on standard input to two peers, or to all if there are fewer, and returns the
+/// exit status. The next worker retries an undelivered report if it is on disk.
 pub async fn run(data: &Path) -> Exit {
     let report = match handed() {
         Ok(report) => report,
@@ -155,8 +156,8 @@ fn handed() -> Result<Report, String> {
     Report::parse(&bytes).map_err(|error| error.to_string())
 }
 
-/// Sends a report to two peers, or to all if there are fewer, and returns whether they have it. Fails before sending if
-/// the identity or the peer list is unreadable.
+/// Sends a report to two peers, or to all if there are fewer, and returns whether they have it.
+/// Fails before sending if the identity or the peer list is unreadable.
 pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
     let id = &report.id;
     let list = PeerList::read(data).map_err(|error| error.to_string())?;

@@ -1,5 +1,6 @@
-//! The panic hook records each panic in the crash buffer, logs it, and passes it to the task that reports it. A panic
-//! in a request or a task ends only that one. If a panic ends the process, the supervisor reports it from the buffer.
+//! The panic hook records each panic in the crash buffer, logs it, and passes it to the task that
+//! reports it. A panic in a request or a task ends only that one. If a panic ends the process, the
+//! supervisor reports it from the buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -22,7 +23,8 @@ const FRAMES_LOGGED: usize = 8;
 static QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// Installs the hook and returns a receiver of the panics. A panic that does not fit into the queue is only logged.
+/// Installs the hook and returns a receiver of the panics. A panic that does not fit into the queue
+/// is only logged.
 pub fn note_all() -> mpsc::Receiver<PanicRecord> {
     let (queue, heard) = mpsc::channel(PANICS_WAITING);
     let _first_counts = QUEUE.set(queue);
@@ -44,7 +46,8 @@ fn note(panic: &PanicHookInfo<'_>) {
     let said = said.bounded();
     // Record it first, because the process may end at any moment.
     flight::note_panic(&said);
-    // Log only one line, so that the valuable earlier lines stay in the report. The report has the whole backtrace.
+    // Log only one line, so that the valuable earlier lines stay in the report. The report has the
+    // whole backtrace.
     let frames = crash::frames(&said.backtrace)
         .into_iter()
         .filter(|frame| frame.contains("ringfort::"));

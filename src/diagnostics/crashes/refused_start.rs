@@ -1,5 +1,5 @@
-//! Reports a start that is refused before a worker runs. Other nodes get the error message that the terminal shows,
-//! once per reason and period, because a service manager retries every few seconds.
+//! Reports a start that is refused before a worker runs. Other nodes get the error message that the
+//! terminal shows, once per reason and period, because a service manager retries every few seconds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,11 +16,13 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
 
-/// A refusal with the same reason is not reported again within this time. Repeats would crowd out all other reports.
+/// A refusal with the same reason is not reported again within this time. Repeats would crowd out
+/// all other reports.
 const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
 
-/// Reports the refusal to peers if the directory has an identity and a peer list. Does nothing if another process holds
-/// the directory, because the node then runs regardless. Returns within [`CRASH_SENDER_BUDGET`].
+/// Reports the refusal to peers if the directory has an identity and a peer list. Does nothing if
+/// another process holds the directory, because the node then runs regardless. Returns within
+/// [`CRASH_SENDER_BUDGET`].
 pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
     if let Some(report) = report(data, exit, sentence) {
         deliver_report(data, report).await;
@@ -66,8 +68,8 @@ fn may_tell(data: &Path) -> bool {
         && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns what to send. `None` if peers got the same report since the node last
-/// ran.
+/// Stores the report if possible, and returns what to send. `None` if peers got the same report
+/// since the node last ran.
 fn kept(data: &Path, report: Report) -> Option<Report> {
     let crashes = Crashes::of(data);
     let ran = crash_sender::peers_noted(data).ok()?;

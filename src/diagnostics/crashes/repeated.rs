@@ -1,4 +1,5 @@
-//! Keeps the count of repeats current in the reports of the app. A failure gets one report in each run of a version.
+//! Keeps the count of repeats current in the reports of the app. A failure gets one report in each
+//! run of a version.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -1,7 +1,8 @@
-//! Backtraces of a worker that hangs or gets a fatal signal (ADR 49). The worker's signal handler copies registers and
-//! raw stack memory into the *stack buffer*, a sparse memory file. The supervisor unwinds the copies. They may hold
-//! customer data, so only the names of functions and threads leave this module. The app's engine sends its copy to the
-//! worker instead, as a [`StackCopy`].
+//! Backtraces of a worker that hangs or gets a fatal signal (ADR 49). The worker's signal handler
+//! copies registers and raw stack memory into the *stack buffer*, a sparse memory file. The
+//! supervisor unwinds the copies. They may hold customer data, so only the names of functions and
+//! threads leave this module. The app's engine sends its copy to the worker instead, as a
+//! [`StackCopy`].
 //!
 //! ```text
 //! one slot per snapshot:  0 header words | 64 thread name | 4096 stack memory, from `stack_start(sp)` upwards
@@ -26,8 +27,8 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the buffer's descriptor. It lacks the usual prefix, because the preflight check of
-/// another release inherits it and would take it for an unknown setting.
+/// The environment variable with the buffer's descriptor. It lacks the usual prefix, because the
+/// preflight check of another release inherits it and would take it for an unknown setting.
 pub const STACK_BUFFER: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -44,7 +45,8 @@ const NAME_OFFSET: u64 = 64;
 /// `TASK_COMM_LEN` of the kernel.
 const NAME_BYTES: usize = 16;
 
-/// Enough for an overloaded machine. It bounds the delay of a restart when the disk with the binary hangs.
+/// Enough for an overloaded machine. It bounds the delay of a restart when the disk with the binary
+/// hangs.
 const UNWIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The supervisor's side of the stack buffer.
@@ -54,7 +56,8 @@ pub struct StackBuffer(Arc<File>);
 #[derive(Debug, Clone, Default)]
 pub struct Backtrace {
     pub thread: Option<String>,
-    /// The numbered frames of `thread`. After a hang the other threads follow, each below a heading.
+    /// The numbered frames of `thread`. After a hang the other threads follow, each below a
+    /// heading.
     pub lines: Vec<String>,
     /// Whether another process sent the fatal signal.
     pub is_external: bool,
@@ -154,7 +157,8 @@ impl StackBuffer {
         started
     }
 
-    /// The backtrace of a worker that `exit_signal` has ended. Empty for a signal that it does not catch.
+    /// The backtrace of a worker that `exit_signal` has ended. Empty for a signal that it does not
+    /// catch.
     pub fn after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
         if !handler::FATAL_SIGNALS.contains(&exit_signal) {
             return Ok(Backtrace::default());
@@ -224,7 +228,8 @@ impl StackCopy {
     }
 }
 
-/// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the caller.
+/// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the
+/// caller.
 fn run_with_timeout<T: Send + 'static>(
     unwind: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -249,8 +254,9 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
-/// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
+/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at
+/// any instruction, and corrupt memory faults anywhere, so one cause would get many fingerprints
+/// and as many mails.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -309,7 +315,8 @@ impl Header {
     }
 }
 
-/// The lowest address of a snapshot. A function may keep registers in the red zone below the stack pointer.
+/// The lowest address of a snapshot. A function may keep registers in the red zone below the stack
+/// pointer.
 fn stack_start(sp: u64) -> u64 {
     const RED_ZONE_BYTES: u64 = 128;
     sp.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1)
@@ -378,8 +385,9 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// Sorts the likely cause of a hang first. No task has been polled for seconds, so a runtime thread that is inside our
-/// code is stuck. Among those, one that spins or waits for a disk probably blocks those that sleep.
+/// Sorts the likely cause of a hang first. No task has been polled for seconds, so a runtime thread
+/// that is inside our code is stuck. Among those, one that spins or waits for a disk probably
+/// blocks those that sleep.
 fn rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep

@@ -1,4 +1,5 @@
-//! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not answer.
+//! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not
+//! answer.
 
 use std::collections::BTreeMap;
 
@@ -205,7 +206,8 @@ impl CrashReports {
         }
     }
 
-    /// A whole report, from any node that stores it. [`NodeError::NotFound`] if no node that answers has it.
+    /// A whole report, from any node that stores it. [`NodeError::NotFound`] if no node that
+    /// answers has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
         let missing = || NodeError::NotFound {
             what: "crash report",

@@ -1,4 +1,5 @@
-//! The report about a release that died together with its supervisor. The launcher knows only its status and its output.
+//! The report about a release that died together with its supervisor. The launcher knows only its
+//! status and its output.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;

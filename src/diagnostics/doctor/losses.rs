@@ -1,5 +1,5 @@
-//! What a repair gives up, in terms of buckets and keys. Each loss is on disk before the step that causes it, so a repair that
-//! is interrupted and repeated still reports all of them.
+//! What a repair gives up, in terms of buckets and keys. Each loss is on disk before the step that
+//! causes it, so a repair that is interrupted and repeated still reports all of them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -57,7 +57,8 @@ impl Loss {
         }
     }
 
-    /// The times are widened to whole seconds, because a write gets its version a moment before its place in the journal.
+    /// The times are widened to whole seconds, because a write gets its version a moment before its
+    /// place in the journal.
     pub(super) fn of_writes(lost: LostWrites) -> Self {
         Self::Writes {
             after: lost
@@ -230,7 +231,8 @@ impl Ledger {
         self.report.lost.len()
     }
 
-    /// Ends the repair, but only after `show` has delivered the report. It stays in the data directory under another name.
+    /// Ends the repair, but only after `show` has delivered the report. It stays in the data
+    /// directory under another name.
     pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
         let kept = data_dir::aside_name(&self.path);

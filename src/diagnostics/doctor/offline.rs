@@ -1,4 +1,5 @@
-//! The doctor of a stopped node checks its directory without changing it. [`super::repair`] gives up what is lost.
+//! The doctor of a stopped node checks its directory without changing it. [`super::repair`] gives
+//! up what is lost.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! `ringfort doctor --accept-loss`: repairs the directory of a stopped node, and gives up what is not readable. A member of a
-//! cluster then gets that back from its peers, as far as they have it. Every step can be interrupted and repeated.
+//! `ringfort doctor --accept-loss`: repairs the directory of a stopped node, and gives up what is
+//! not readable. A member of a cluster then gets that back from its peers, as far as they have it.
+//! Every step can be interrupted and repeated.
 
 use std::io;
 use std::path::Path;
@@ -31,7 +32,8 @@ use ringfort_store::partition::open::Owner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
 
-/// Repairs a data directory, and passes the report to `show`. Damaged files are kept under other names.
+/// Repairs a data directory, and passes the report to `show`. Damaged files are kept under other
+/// names.
 pub async fn accept_loss<T>(
     data: &Path,
     examination: &Examination,
@@ -52,8 +54,8 @@ pub async fn accept_loss<T>(
     repair_control(&dir, &identity, &mut ledger)?;
     let (state, _) = recover::examine(&dir.sub("control")).map_err(failed)?;
 
-    // Before data is dropped, or an interruption would leave gaps, or lost rows under the old fences. A stopped member has
-    // no control majority, so its refill ends the fences if it must.
+    // Before data is dropped, or an interruption would leave gaps, or lost rows under the old
+    // fences. A stopped member has no control majority, so its refill ends the fences if it must.
     let is_member = !state.layout.shares_with(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(is_loss_of_data);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
@@ -178,7 +180,8 @@ fn repair_store(
     lost.accept(index).map_err(failed)
 }
 
-/// Records a loss of data, so that a member counts in no quorum until it is refilled. Returns whether it needs a refill.
+/// Records a loss of data, so that a member counts in no quorum until it is refilled. Returns
+/// whether it needs a refill.
 fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineError> {
     let (memory, _) = MemoryFile::open(&dir.sub("journal")).map_err(failed)?;
     if has_lost_data {
@@ -232,7 +235,8 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
     ended.map_err(|error| error.to_string())
 }
 
-/// Records in the audit log why some of its entries may be missing. The control journal must be whole again.
+/// Records in the audit log why some of its entries may be missing. The control journal must be
+/// whole again.
 async fn record_in_audit(dir: &DataDir, me: NodeId, losses: usize) -> Result<(), String> {
     let group = open_group(dir, me).await?;
     let by = Attribution {

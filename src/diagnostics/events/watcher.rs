@@ -1,4 +1,5 @@
-//! Watches the cluster, and records each change as an event. `observe::event` decides what a change is.
+//! Watches the cluster, and records each change as an event. `observe::event` decides what a change
+//! is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -149,7 +150,8 @@ impl EventWatcher {
         self.timeline.record_events(events);
     }
 
-    /// Returns events for the operators' commands in the audit log after `last_seq`, and advances `last_seq`.
+    /// Returns events for the operators' commands in the audit log after `last_seq`, and advances
+    /// `last_seq`.
     fn commands_after(&self, last_seq: &mut u64) -> Vec<Event> {
         let state = self.control.state();
         let chain = state.audit_chain(Chain::All);
@@ -163,7 +165,8 @@ impl EventWatcher {
     }
 
     fn snapshot(&self) -> ClusterSnapshot {
-        // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
+        // Read the alarms before the state that they are about. Otherwise a cause could be recorded
+        // after its alarm.
         let alarms = self
             .alarms
             .local_alarms()

@@ -1,4 +1,5 @@
-//! Detects files that were removed under a running node. The node still has their content until it stops.
+//! Detects files that were removed under a running node. The node still has their content until it
+//! stops.
 
 use std::sync::Arc;
 

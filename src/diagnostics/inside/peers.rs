@@ -1,5 +1,5 @@
-//! This node's view of each peer. One view shows that a link is bad, and the views of all nodes together show which end
-//! is at fault.
+//! This node's view of each peer. One view shows that a link is bad, and the views of all nodes
+//! together show which end is at fault.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;

@@ -35,7 +35,8 @@ const NEVER: [&str; 14] = [
     "value",
 ];
 
-/// The exception: whoever starts the program must read the code for the first user. It goes to standard error only.
+/// The exception: whoever starts the program must read the code for the first user. It goes to
+/// standard error only.
 const FOR_THE_STARTER: &str = "code";
 
 const NOT_WRITTEN: &str = "(not written)";

@@ -1,5 +1,5 @@
-//! Merges the logs of all nodes in causal order, on any node. The lines of a silent node come from its black box and
-//! are marked as such.
+//! Merges the logs of all nodes in causal order, on any node. The lines of a silent node come from
+//! its black box and are marked as such.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
-/// How long a node searches its log for one page. With the round trip, this is less than a person notices. The next
-/// page continues the search.
+/// How long a node searches its log for one page. With the round trip, this is less than a person
+/// notices. The next page continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -332,10 +332,12 @@ impl LogSearch {
         })
     }
 
-    /// Changes a log level for a time, on one node or on all, after recording that in the audit log. The local owner
-    /// may do so even while the audit log is unwritable, because that may be the fault under investigation.
+    /// Changes a log level for a time, on one node or on all, after recording that in the audit
+    /// log. The local owner may do so even while the audit log is unwritable, because that may be
+    /// the fault under investigation.
     ///
-    /// Returns the nodes that did not comply, with the reason. An error means that nothing was changed.
+    /// Returns the nodes that did not comply, with the reason. An error means that nothing was
+    /// changed.
     pub async fn set_level(
         &self,
         caller: &Caller,
@@ -518,7 +520,8 @@ impl Follower {
                     n: u64::MAX,
                 });
             }
-            // The clock was ahead and has been corrected, so new lines sort before those already seen.
+            // The clock was ahead and has been corrected, so new lines sort before those already
+            // seen.
             let now_ms = WallTime::now().as_millis();
             let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
             if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {

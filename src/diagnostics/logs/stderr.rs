@@ -1,5 +1,5 @@
-//! Writes log lines to standard error without blocking, because an unread pipe must not stop the node. Lines that do
-//! not fit are dropped and counted. The log still has them.
+//! Writes log lines to standard error without blocking, because an unread pipe must not stop the
+//! node. Lines that do not fit are dropped and counted. The log still has them.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -13,7 +13,8 @@ use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-/// How long a line waits for the reader of standard error. A terminal that is drawing is ready again within this time.
+/// How long a line waits for the reader of standard error. A terminal that is drawing is ready
+/// again within this time.
 const SHOWN_TIMEOUT_MS: i64 = 20;
 
 #[derive(Debug)]
@@ -31,7 +32,8 @@ enum Way {
     Plain,
     /// A socket, such as the journal's.
     Socket,
-    /// A pipe or a terminal, reopened as non-blocking for this process alone. Others that share it may want to block.
+    /// A pipe or a terminal, reopened as non-blocking for this process alone. Others that share it
+    /// may want to block.
     Own(File),
 }
 
@@ -62,8 +64,9 @@ impl StderrWriter {
         }
     }
 
-    /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for a stalled one.
-    /// Returns false if the line was dropped. The next line that is written reports the count.
+    /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for
+    /// a stalled one. Returns false if the line was dropped. The next line that is written reports
+    /// the count.
     pub(super) fn show(&mut self, line: &str) -> bool {
         let mut text = if self.torn {
             "\n".to_owned()

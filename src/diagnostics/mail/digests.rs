@@ -1,5 +1,6 @@
-//! Reports each object that raises an alarm of the app. `mail_to` gets their number, and only `mail_alarms` gets their ids.
-//! Each tick reads one page of each raised alarm, so many faulty objects take longer and cost no more.
+//! Reports each object that raises an alarm of the app. `mail_to` gets their number, and only
+//! `mail_alarms` gets their ids. Each tick reads one page of each raised alarm, so many faulty
+//! objects take longer and cost no more.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Records on disk what this machine has mailed, so that a crash loop does not send a mail at each start.
+//! Records on disk what this machine has mailed, so that a crash loop does not send a mail at each
+//! start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +16,8 @@ use ringfort_store::data_dir;
 
 /// More alarm mails per hour would tell the reader nothing new.
 const MAIL_ALARMS_PER_HOUR: u32 = 6;
-/// After a quiet time an alarm of the app gets so many digests at once, and then one in each interval.
+/// After a quiet time an alarm of the app gets so many digests at once, and then one in each
+/// interval.
 const DIGEST_BURST: u64 = 3;
 const DIGEST_EVERY_MS: u64 = 600_000;
 
@@ -36,12 +38,14 @@ pub(super) struct Ledger {
     pub(super) reports: BTreeSet<CrashId>,
     /// For each alarm of the app, when its burst of digests is whole again.
     digests: BTreeMap<String, u64>,
-    /// The objects that wait for the next digest of each alarm. Their alarm may end before a restart finds them again.
+    /// The objects that wait for the next digest of each alarm. Their alarm may end before a
+    /// restart finds them again.
     pub(super) unsent: Vec<(AppAlarm, BTreeSet<String>)>,
 }
 
 impl Ledger {
-    /// Returns an empty ledger if the file is unreadable: an extra mail is better than none. Blocks.
+    /// Returns an empty ledger if the file is unreadable: an extra mail is better than none.
+    /// Blocks.
     pub(super) fn read(directory: &Path) -> Self {
         fs::read(directory.join(FILE))
             .ok()
@@ -63,7 +67,8 @@ impl Ledger {
         MAIL_ALARMS_PER_HOUR.saturating_sub(self.count)
     }
 
-    /// The reports of this machine that may need a mail. Forgets the causes that have no recent report.
+    /// The reports of this machine that may need a mail. Forgets the causes that have no recent
+    /// report.
     pub(super) fn new_crashes(&mut self, mut all: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
@@ -90,7 +95,8 @@ impl Ledger {
         all
     }
 
-    /// Counts a digest, unless it must wait. Digests do not use up the mails of the cluster's own alarms.
+    /// Counts a digest, unless it must wait. Digests do not use up the mails of the cluster's own
+    /// alarms.
     pub(super) fn admit_digest(&mut self, alarm: String, now_ms: u64) -> bool {
         // A later time comes from a wrong clock.
         let latest_ms = now_ms + DIGEST_BURST * DIGEST_EVERY_MS;

@@ -25,12 +25,14 @@ use ringfort_store::data_dir;
 
 /// The first wait after the relay did not accept a mail. A relay restarts within this time.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
-/// The wait doubles up to this. It outlasts greylisting, and avoids offering megabytes every minute for days.
+/// The wait doubles up to this. It outlasts greylisting, and avoids offering megabytes every minute
+/// for days.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// The wait after a refused login. Directories lock an account after a few failures in half an hour.
+/// The wait after a refused login. Directories lock an account after a few failures in half an
+/// hour.
 const LOGIN_RETRY: Duration = Duration::from_secs(3600);
-/// How often the login is checked without a mail. Otherwise a changed password would show only when an alarm mail
-/// fails.
+/// How often the login is checked without a mail. Otherwise a changed password would show only when
+/// an alarm mail fails.
 const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
 /// A relay that is unreachable for this long raises an alarm.
 const UNREACHED_ALARM: Duration = Duration::from_secs(60);
@@ -51,7 +53,8 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct Troubles {
-    /// The settings and password under which the failures occurred. A change of either allows a retry at once.
+    /// The settings and password under which the failures occurred. A change of either allows a
+    /// retry at once.
     under: Option<(MailOptions, Option<String>)>,
     /// A failure that blocks all mail.
     blocked: Option<Wait>,
@@ -90,7 +93,8 @@ impl Wait {
 }
 
 impl Troubles {
-    /// Records the result of a session with the relay. Returns the failure if it concerns only that mail.
+    /// Records the result of a session with the relay. Returns the failure if it concerns only that
+    /// mail.
     fn note(&mut self, result: Result<(), Failure>) -> Option<Failure> {
         let before = self.blocked.take();
         match result {
@@ -118,8 +122,8 @@ impl Outbox {
         }
     }
 
-    /// Writes one file per recipient, with the address in its first line. A retry for one then sends no duplicate to
-    /// the others. Returns the files.
+    /// Writes one file per recipient, with the address in its first line. A retry for one then
+    /// sends no duplicate to the others. Returns the files.
     pub(super) async fn queue(
         &self,
         options: &MailOptions,
@@ -150,8 +154,8 @@ impl Outbox {
         .await
     }
 
-    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a mail. Returns the
-    /// files of those that the relay has refused for good, each with its reason.
+    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a
+    /// mail. Returns the files of those that the relay has refused for good, each with its reason.
     pub(super) async fn send(
         &self,
         options: &MailOptions,
@@ -231,7 +235,8 @@ impl Outbox {
         given_up
     }
 
-    /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login pauses this too.
+    /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login
+    /// pauses this too.
     pub(super) async fn send_once(
         &self,
         options: &MailOptions,

@@ -24,7 +24,8 @@ pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathB
             return true;
         };
         if dates::is_future(queued_ms, now_ms) {
-            // Its wait starts now. Otherwise a mail that the relay never takes would be tried until that date.
+            // Its wait starts now. Otherwise a mail that the relay never takes would be tried until
+            // that date.
             let _tried_again = set_queued(path, now_ms);
         }
         let is_old = trusted.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);

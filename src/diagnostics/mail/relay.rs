@@ -1,4 +1,5 @@
-//! The SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has its own timeout.
+//! The SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has its
+//! own timeout.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -18,7 +19,8 @@ use ringfort_net::{resolve, roots};
 use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, place};
 use ringfort_runtime::worker;
 
-/// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay delays alarms.
+/// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay
+/// delays alarms.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the reply to a whole mail. Giving up early sends it twice (RFC 5321 §4.5.3.2.6).
 const MAIL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -257,7 +259,8 @@ impl Way<'_> {
         let MailOptions {
             user, authorities, ..
         } = self.options;
-        // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no authority has signed.
+        // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no
+        // authority has signed.
         let is_local = self.address.ip().is_loopback()
             && user.is_empty()
             && self.security == Security::StartTls;
@@ -276,8 +279,9 @@ impl Way<'_> {
             Err(error) => error,
         };
         if authorities.is_some() && is_of_certificate(&error) {
-            // `mail_ca` may be the relay's own certificate, which the rules for authorities reject. lettre still checks
-            // that the relay has its key, and nothing but the greeting is sent before the comparison.
+            // `mail_ca` may be the relay's own certificate, which the rules for authorities reject.
+            // lettre still checks that the relay has its key, and nothing but the greeting is sent
+            // before the comparison.
             let any = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true);

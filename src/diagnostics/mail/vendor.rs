@@ -7,8 +7,9 @@ use crate::bundle::sealed;
 use ringfort_runtime::error::NodeError;
 
 impl Mailer {
-    /// Sends a summary as an attachment, which is encrypted if `support_key` is set. It bypasses the queue, because the
-    /// next summary outdates it, and because it must leave a machine whose disk is full.
+    /// Sends a summary as an attachment, which is encrypted if `support_key` is set. It bypasses
+    /// the queue, because the next summary outdates it, and because it must leave a machine whose
+    /// disk is full.
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let no_relay = || {

@@ -1,5 +1,5 @@
-//! Builds a support bundle from the files of a machine that fails at every start. A bundle from a healthy peer has
-//! more, but a single machine has only this one.
+//! Builds a support bundle from the files of a machine that fails at every start. A bundle from a
+//! healthy peer has more, but a single machine has only this one.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Rescue {
-    /// Fails if the bundle would contain a secret, or if names are to be hidden: only the control state knows them all.
+    /// Fails if the bundle would contain a secret, or if names are to be hidden: only the control
+    /// state knows them all.
     pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \

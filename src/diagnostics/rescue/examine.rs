@@ -1,5 +1,5 @@
-//! Runs [`crate::doctor::offline`] over all stored data when an operator asks. The check has its own
-//! thread and a time limit, and reports its progress. It changes nothing.
+//! Runs [`crate::doctor::offline`] over all stored data when an operator asks. The check has its
+//! own thread and a time limit, and reports its progress. It changes nothing.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -162,7 +162,8 @@ mod tests {
         let mut examining = Examining::default();
         assert!(examining.view().is_none() && !examining.stop());
 
-        // This runtime has one thread, so the first examination cannot finish before the test yields.
+        // This runtime has one thread, so the first examination cannot finish before the test
+        // yields.
         examining.begin(&data);
         let first = examining.0.clone().unwrap();
         examining.begin(&data);

@@ -1,5 +1,5 @@
-//! Summarises a stopped node from its data directory: why it ended, its log, obvious disk problems and advice. It only
-//! reads. The rescue console and the command line both use it.
+//! Summarises a stopped node from its data directory: why it ended, its log, obvious disk problems
+//! and advice. It only reads. The rescue console and the command line both use it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,9 +33,11 @@ use ringfort_store::{data_dir, identity, slots, space};
 
 /// Log lines on the first page and at a terminal.
 const RESCUE_LOG_LINES: usize = 20;
-/// Lines that are read to find those. It exceeds what a worker logs about one refusal in a short run under load.
+/// Lines that are read to find those. It exceeds what a worker logs about one refusal in a short
+/// run under load.
 const RESCUE_LOG_LINES_READ: usize = 4096;
-/// Free bytes that a start needs, capped at a twentieth of the disk. A start writes a journal segment and some tables.
+/// Free bytes that a start needs, capped at a twentieth of the disk. A start writes a journal
+/// segment and some tables.
 const RESCUE_ROOM_BYTES: u64 = 64 * 1024 * 1024;
 /// This much additional space is worth a new start, because somebody must have freed it.
 const RESCUE_ROOM_GAIN_BYTES: u64 = 16 * 1024 * 1024;
@@ -136,7 +138,8 @@ impl DataLocation {
         self.overview(None)
     }
 
-    /// Makes the previous release the one that starts next, and returns it. Fails if there is no way back.
+    /// Makes the previous release the one that starts next, and returns it. Fails if there is no
+    /// way back.
     pub fn go_back(&self) -> Result<String, NodeError> {
         let chosen = slots::fall_back(&self.data, "an operator took this machine back");
         let closed = "this machine has no previous release to go back to; nothing was changed";
@@ -337,7 +340,8 @@ impl DataLocation {
         }
     }
 
-    /// The last lines, oldest first. Under load one refusal would fill them, so only the last of each kind is shown.
+    /// The last lines, oldest first. Under load one refusal would fill them, so only the last of
+    /// each kind is shown.
     fn tail(&self, name: &str) -> Vec<String> {
         let want = Want {
             lines_max: RESCUE_LOG_LINES_READ,

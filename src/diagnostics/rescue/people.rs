@@ -1,5 +1,5 @@
-//! Signs operators in to the rescue console, with their passwords from the node's last run and the usual throttling.
-//! Sessions live in memory and end with the process.
+//! Signs operators in to the rescue console, with their passwords from the node's last run and the
+//! usual throttling. Sessions live in memory and end with the process.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -129,7 +129,8 @@ impl Rescue {
         }
     }
 
-    /// Reads the file at each sign-in, because sign-ins are rare and the file may have been repaired meanwhile.
+    /// Reads the file at each sign-in, because sign-ins are rare and the file may have been
+    /// repaired meanwhile.
     async fn operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
         let identity = self.0.people.identity.clone();
         let name = name.to_owned();

@@ -1,5 +1,6 @@
-//! Builds the load report that a node sends to its peers: disk, load, incoming transfers and digests. It is built with
-//! each sample of the history, so it changes no more often than the displays do.
+//! Builds the load report that a node sends to its peers: disk, load, incoming transfers and
+//! digests. It is built with each sample of the history, so it changes no more often than the
+//! displays do.
 
 use std::sync::atomic::Ordering;
 

@@ -1,5 +1,6 @@
-//! The run marker is a file that exists while a node runs. It is removed after a clean stop, or once the end is
-//! reported. If it exists at a start, the last run ended together with its supervisor, as in a power loss.
+//! The run marker is a file that exists while a node runs. It is removed after a clean stop, or
+//! once the end is reported. If it exists at a start, the last run ended together with its
+//! supervisor, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -59,8 +60,8 @@ impl Marker {
         }
     }
 
-    /// Writes the marker once the worker holds the directory. The first write returns a report about the previous run
-    /// if that left its marker behind.
+    /// Writes the marker once the worker holds the directory. The first write returns a report
+    /// about the previous run if that left its marker behind.
     pub fn note_holding(&mut self, holds: bool, worker: u32, data: &Path) -> Option<Report> {
         if !holds || self.of == Some(worker) {
             return None;
@@ -105,8 +106,8 @@ impl Marker {
     }
 }
 
-/// When the node last wrote its figures (every ten seconds) or its timeline. The log does not count, because a refused
-/// start writes to it too.
+/// When the node last wrote its figures (every ten seconds) or its timeline. The log does not
+/// count, because a refused start writes to it too.
 fn last_sign_of_life(data: &Path) -> Option<u64> {
     let last_line = |log: &str| {
         logs::reader(data.join(blackbox::DIR).join(log))

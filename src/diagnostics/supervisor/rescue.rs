@@ -1,6 +1,7 @@
-//! Supervises the rescue console, a child that replaces a worker that failed at every start. The console ends when a
-//! worker is to be tried again: after a timeout, on an operator's order, or at SIGHUP. A console that fails restarts
-//! with the same pauses as a worker, and cannot prevent the next attempt.
+//! Supervises the rescue console, a child that replaces a worker that failed at every start. The
+//! console ends when a worker is to be tried again: after a timeout, on an operator's order, or at
+//! SIGHUP. A console that fails restarts with the same pauses as a worker, and cannot prevent the
+//! next attempt.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -20,8 +21,8 @@ use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
 
-/// How long the console runs before a worker is tried again. A transient cause, such as a full disk or a shortage of
-/// memory, is noticed soon, and an operator is not interrupted on every page.
+/// How long the console runs before a worker is tried again. A transient cause, such as a full disk
+/// or a shortage of memory, is noticed soon, and an operator is not interrupted on every page.
 const RESCUE_RETRY: Duration = Duration::from_secs(300);
 /// How long the console may take to stop. It holds nothing that must be saved.
 const RESCUE_STOP: Duration = Duration::from_secs(3);
@@ -35,7 +36,8 @@ enum End {
 }
 
 impl Supervisor<'_> {
-    /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a stop is requested.
+    /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a
+    /// stop is requested.
     pub(super) async fn rescue(&mut self) -> Option<u8> {
         let ends_in_a_row = self.lives.ends();
         tracing::error!(

@@ -1,5 +1,5 @@
-//! Watches one worker from outside: its crash buffer, the progress of its runtime and its use of resources. Builds the
-//! crash report when the worker ends.
+//! Watches one worker from outside: its crash buffer, the progress of its runtime and its use of
+//! resources. Builds the crash report when the worker ends.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -144,7 +144,8 @@ impl WatchedWorker {
         }
     }
 
-    /// The earlier count must belong to the current group, and an operator may move the process to another.
+    /// The earlier count must belong to the current group, and an operator may move the process to
+    /// another.
     fn note_group(&mut self) {
         let group = Group::own();
         if group.as_ref() != self.group.as_ref().map(|(known, _)| known) {
@@ -222,8 +223,8 @@ impl WatchedWorker {
         None
     }
 
-    /// The report about a hung worker, once. Peers get it at once, because the worker may not end until its disk
-    /// answers. Does not touch the disk.
+    /// The report about a hung worker, once. Peers get it at once, because the worker may not end
+    /// until its disk answers. Does not touch the disk.
     pub(super) fn hang(&mut self) -> Option<Report> {
         if self.bitten.is_none() || self.hung.is_some() {
             return None;

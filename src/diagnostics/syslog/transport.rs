@@ -1,7 +1,9 @@
-//! Writes messages of RFC 5424, and sends them with their length in front or a line feed behind (RFC 5425, RFC 6587).
+//! Writes messages of RFC 5424, and sends them with their length in front or a line feed behind
+//! (RFC 5425, RFC 6587).
 //!
-//! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load balancer for one that is down.
-//! So messages count as delivered only if their connection stays open for long, and ends promptly once we close our half.
+//! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load
+//! balancer for one that is down. So messages count as delivered only if their connection stays
+//! open for long, and ends promptly once we close our half.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use ringfort_runtime::settings::SyslogServer;
 use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Load balancers try their server for some seconds, and then close. No usual timeout lies within `CLOSE_TIMEOUT` of this.
+/// Load balancers try their server for some seconds, and then close. No usual timeout lies within
+/// `CLOSE_TIMEOUT` of this.
 const HELD_OPEN: Duration = Duration::from_millis(12_500);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer we wait for a close, to learn the server's pace.
@@ -178,7 +181,8 @@ impl<'c> Connection<'c> {
             return Ok(());
         }
 
-        // The server is slow, or a balancer has timed out. The next connection outlasts this one, which shows which it is.
+        // The server is slow, or a balancer has timed out. The next connection outlasts this one,
+        // which shows which it is.
         if self.opened.elapsed() < HELD_OPEN_MAX {
             self.pace.held_open = self.opened.elapsed() + CATCH_UP;
             self.pace.close_timeout = began.elapsed() + CLOSE_TIMEOUT;

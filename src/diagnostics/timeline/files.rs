@@ -1,4 +1,5 @@
-//! Puts the replacement or deletion of a file into the timeline, if a fleet downloads the file or a person changes it.
+//! Puts the replacement or deletion of a file into the timeline, if a fleet downloads the file or a
+//! person changes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 
-/// A node records at most this many changes of one bucket in a [`WINDOW`], so that a bulk upload cannot fill the
-/// timeline.
+/// A node records at most this many changes of one bucket in a [`WINDOW`], so that a bulk upload
+/// cannot fill the timeline.
 const ENTRIES_MAX: u32 = 5;
 const WINDOW: Duration = Duration::from_secs(10 * 60);
 

@@ -1,5 +1,6 @@
-//! Chooses the changes that are shown beside a problem. A change is presented as a possible cause only if it altered a
-//! resource that the problem is about, and that resource did not go on working afterwards.
+//! Chooses the changes that are shown beside a problem. A change is presented as a possible cause
+//! only if it altered a resource that the problem is about, and that resource did not go on working
+//! afterwards.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -13,7 +14,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 pub const DEFINITION_ACTS_MS: u64 = 3_600_000;
-/// How long changed content may take to cause a problem. This is short, because content takes effect at once.
+/// How long changed content may take to cause a problem. This is short, because content takes
+/// effect at once.
 const CONTENT_ACTS_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in a step's counts.
 const SPREADS_MS: u64 = 5_000;
@@ -65,7 +67,8 @@ impl Change {
 }
 
 impl Suspects {
-    /// Selects the suspects from `all`, which is sorted newest first. The problem began within `began_ms`.
+    /// Selects the suspects from `all`, which is sorted newest first. The problem began within
+    /// `began_ms`.
     pub fn of(
         all: &[Change],
         problem: &[Resource],

@@ -1,4 +1,5 @@
-//! Adds the evidence to each cause: the errors of its components, and the changes that were made when it began.
+//! Adds the evidence to each cause: the errors of its components, and the changes that were made
+//! when it began.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -31,7 +32,8 @@ const ERRORS_MAX: usize = 3;
 const PROCESS_ERRORS_MIN: u64 = 3;
 /// Writes stand out only if their caller made none for this long before them.
 const QUIET_S: u64 = 60;
-/// From this share of all requests on, client errors are a failure of the site, as after a fleet's key was removed.
+/// From this share of all requests on, client errors are a failure of the site, as after a fleet's
+/// key was removed.
 const WIDESPREAD_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
@@ -67,7 +69,8 @@ impl Site<'_> {
         let mut merged: Vec<(Cause, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.suspects(&cause, &changes);
-            // A new version may look up a key that it can do without, and then fail for another reason.
+            // A new version may look up a key that it can do without, and then fail for another
+            // reason.
             let may_be_routine = cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_routine
                 && suspects.changed.contains(&Resource::APP)
@@ -97,7 +100,8 @@ impl Site<'_> {
             (std::cmp::Reverse(it.impact), it.series.is_client_error())
         });
 
-        // A timeline entry that explains one change is not listed again as a coincidence beside the other changes.
+        // A timeline entry that explains one change is not listed again as a coincidence beside the
+        // other changes.
         let linked = Vec::from_iter(found.iter().flat_map(|it| it.linked.clone()));
         for change in &mut found {
             change
@@ -133,7 +137,8 @@ impl Site<'_> {
         resources.extend((code.is_some() && lead.series.is_nested()).then_some(Resource::APP));
         let code = code.filter(|_| !lead.series.is_nested());
 
-        // The content of a document makes Ringfort refuse no request. Its last write is only the last one that worked.
+        // The content of a document makes Ringfort refuse no request. Its last write is only the
+        // last one that worked.
         let is_refused_by_document =
             lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
         let is_harmless = |it: &&Change| {
@@ -149,7 +154,8 @@ impl Site<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // An export or a server that fails from its first call on was set up by those changes, and not broken by them.
+        // An export or a server that fails from its first call on was set up by those changes, and
+        // not broken by them.
         if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
             let periods = self
                 .traffic
@@ -166,8 +172,8 @@ impl Site<'_> {
         suspects
     }
 
-    /// Keys that a task renews go missing one TTL after it has changed, so look further back than for other changes. The
-    /// change is evidence only if the writes to the bucket ended with it.
+    /// Keys that a task renews go missing one TTL after it has changed, so look further back than
+    /// for other changes. The change is evidence only if the writes to the bucket ended with it.
     fn add_changed_task(
         &self,
         misses: &Trend,
@@ -207,7 +213,8 @@ impl Site<'_> {
         }
     }
 
-    /// The timeline does not record the writes of programs, so search their series for some that came only at the onset.
+    /// The timeline does not record the writes of programs, so search their series for some that
+    /// came only at the onset.
     fn add_isolated_writes(&self, cause: &Cause, resources: &[Resource], suspects: &mut Suspects) {
         let ages_s = onset_ages_s(&cause.lead);
         let is_candidate = |it: &&Series| {
@@ -269,7 +276,8 @@ impl Site<'_> {
                 .all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
         let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
 
-        // A task or a timer has no series of its own, so add the users of each export that fails or is slow.
+        // A task or a timer has no series of its own, so add the users of each export that fails or
+        // is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
         let chain = [lead]
             .into_iter()
@@ -285,7 +293,8 @@ impl Site<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Every fault of the app affects the app, so one death of its process is no evidence for it.
+            // Every fault of the app affects the app, so one death of its process is no evidence
+            // for it.
             let is_stray =
                 error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
             cause.is_fault()
@@ -367,7 +376,8 @@ impl Site<'_> {
         known.or_else(|| self.hung_workers(component))
     }
 
-    /// Workers whose reports end no try, and who take no other job, can only be extending their leases.
+    /// Workers whose reports end no try, and who take no other job, can only be extending their
+    /// leases.
     fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
         let has_recent = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
@@ -393,7 +403,8 @@ impl Site<'_> {
         })
     }
 
-    /// The busiest other series of the lead's object. A fault states its own share, so it needs none.
+    /// The busiest other series of the lead's object. A fault states its own share, so it needs
+    /// none.
     fn meanwhile(&self, cause: &Cause) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
@@ -419,14 +430,15 @@ impl Site<'_> {
     }
 }
 
-/// Whether writes can be evidence for a symptom in their bucket. Their keys are unknown. An upload may have added a file
-/// that nobody reads, and the timeline has those that replace a fleet's file.
+/// Whether writes can be evidence for a symptom in their bucket. Their keys are unknown. An upload
+/// may have added a file that nobody reads, and the timeline has those that replace a fleet's file.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_request() && symptom.kind == "bucket" && symptom.is_refusal();
     writes.activity != "uploads" && !is_refused
 }
 
-/// Whether `periods` have calls shortly before a change, and none from then until a later onset. Both are given as ages.
+/// Whether `periods` have calls shortly before a change, and none from then until a later onset.
+/// Both are given as ages.
 fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
     let last = periods
         .iter()
@@ -439,7 +451,8 @@ fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
 
 /// How long ago a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault began within its first slot. Slots are longer than a step only after about half an hour.
+    // A fault began within its first slot. Slots are longer than a step only after about half an
+    // hour.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -470,8 +483,8 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. That machine's clients move to the others while its history is
-/// missing, which only looks like a rise.
+/// Whether a rise coincides with the loss of a machine. That machine's clients move to the others
+/// while its history is missing, which only looks like a rise.
 fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = entries.iter().filter(|it| {

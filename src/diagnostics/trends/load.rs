@@ -23,7 +23,8 @@ pub struct OwnLoad {
     pools: Vec<PoolView>,
 }
 
-/// The load on the cluster. The slowest requests and busiest keys are those of the last 30 to 60 minutes.
+/// The load on the cluster. The slowest requests and busiest keys are those of the last 30 to 60
+/// minutes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Requests")]
 pub struct LoadView {
@@ -98,7 +99,8 @@ impl Trends {
             one.machine.cmp(&other.machine)
         });
 
-        // Use an HMAC, because a short key such as a meter's number could be recovered from a plain hash.
+        // Use an HMAC, because a short key such as a meter's number could be recovered from a plain
+        // hash.
         let secret = HmacKey::new(
             &self
                 .control

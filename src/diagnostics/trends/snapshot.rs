@@ -1,4 +1,5 @@
-//! Collects the outcomes and dependencies of all machines, and caches their analysis for the pages that show it live.
+//! Collects the outcomes and dependencies of all machines, and caches their analysis for the pages
+//! that show it live.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,7 +51,8 @@ impl Trends {
         Ok(self.collect().await?.view.clone())
     }
 
-    /// A recent snapshot. `None` if there is none in time, because a page must not wait for an unresponsive machine.
+    /// A recent snapshot. `None` if there is none in time, because a page must not wait for an
+    /// unresponsive machine.
     pub async fn snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
         let (was_requested, has_one) = {
             let mut cache = self.cache.lock();
@@ -158,7 +160,8 @@ impl Trends {
 }
 
 fn merge(counts: &[History], times: &[History]) -> Traffic {
-    // A machine that was updated has counts from before it recorded durations. One that has joined has neither.
+    // A machine that was updated has counts from before it recorded durations. One that has joined
+    // has neither.
     let known_s = |part| Merged::of(std::slice::from_ref(part)).known_s();
     let spans = counts
         .iter()

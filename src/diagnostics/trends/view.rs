@@ -1,4 +1,5 @@
-//! The outcomes of the whole cluster and their lasting changes, as the API, the console and bundles show them.
+//! The outcomes of the whole cluster and their lasting changes, as the API, the console and bundles
+//! show them.
 
 use std::borrow::Borrow;
 
@@ -35,7 +36,8 @@ pub struct OutcomesView {
 pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
-    /// How the series changed. `floods` means that most requests get this result, whatever they got before.
+    /// How the series changed. `floods` means that most requests get this result, whatever they got
+    /// before.
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
@@ -86,7 +88,8 @@ pub enum Impact {
     RequestsFail,
 }
 
-/// The recent means of one series, excluding time in which the cluster did not run. Counts are per minute.
+/// The recent means of one series, excluding time in which the cluster did not run. Counts are per
+/// minute.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "OutcomeSeries")]
 pub struct SeriesView {
@@ -96,8 +99,8 @@ pub struct SeriesView {
     pub last_minute: f64,
     pub last_hour: f64,
     pub last_day: f64,
-    /// The mean duration of one outcome in the last five minutes. Null if there was no outcome, or if the series
-    /// records no durations.
+    /// The mean duration of one outcome in the last five minutes. Null if there was no outcome, or
+    /// if the series records no durations.
     #[serde(default)]
     pub mean_ms: Option<f64>,
     /// When the series was last above zero.

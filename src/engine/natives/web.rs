@@ -66,7 +66,8 @@ fn join_components(mut url: Url) -> String {
         hash, host, hostname, href, origin, password, pathname, port, protocol, search, username,
     };
 
-    // The `url` crate follows an older edition of the URL standard, which did not encode `^` in paths.
+    // The `url` crate follows an older edition of the URL standard, which did not encode `^` in
+    // paths.
     if url.path().contains('^') && !url.cannot_be_a_base() {
         url.set_path(&url.path().replace('^', "%5E"));
     }

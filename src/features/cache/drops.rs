@@ -1,5 +1,6 @@
-//! A drop invalidates earlier tickets. It first writes a marker and then deletes the result. A store reads the marker
-//! before and after its write. So in any interleaving, one of them removes the outdated result.
+//! A drop invalidates earlier tickets. It first writes a marker and then deletes the result. A
+//! store reads the marker before and after its write. So in any interleaving, one of them removes
+//! the outdated result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use ringfort_base::codec::Blob;
@@ -23,8 +24,8 @@ impl Cache {
         }
     }
 
-    /// The bucket of markers for this bucket's results. `None` if `r + w ≤ n`, because markers need a majority and such
-    /// a bucket has opted out of that.
+    /// The bucket of markers for this bucket's results. `None` if `r + w ≤ n`, because markers need
+    /// a majority and such a bucket has opted out of that.
     fn markers(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
@@ -64,7 +65,8 @@ impl Cache {
         }
     }
 
-    /// After the write of a result: deletes it again unless it is certain that no drop came in between.
+    /// After the write of a result: deletes it again unless it is certain that no drop came in
+    /// between.
     pub(super) async fn undo_if_dropped(
         &self,
         question: &CacheQuery,

@@ -1,5 +1,5 @@
-//! The first live owner of a result holds the lease for its computation. The callers on one node queue up, and only the
-//! first one asks that owner.
+//! The first live owner of a result holds the lease for its computation. The callers on one node
+//! queue up, and only the first one asks that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use ringfort_proto::cache::{Ask, Job};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an expired lease.
+/// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an
+/// expired lease.
 const AWAIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -64,7 +65,8 @@ impl Cache {
         is_free
     }
 
-    /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may be computed twice.
+    /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may
+    /// be computed twice.
     pub(super) async fn ask(
         &self,
         question: &CacheQuery,
@@ -93,7 +95,8 @@ impl Cache {
         let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
     }
 
-    /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`] on timeout.
+    /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`]
+    /// on timeout.
     pub async fn wait(
         &self,
         question: &CacheQuery,

@@ -65,8 +65,8 @@ impl DocumentService {
         })
     }
 
-    /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns false, and changes
-    /// nothing, if this cluster has another document of that name.
+    /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns
+    /// false, and changes nothing, if this cluster has another document of that name.
     pub async fn restore(
         &self,
         caller: &Caller,

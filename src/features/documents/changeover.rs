@@ -1,5 +1,5 @@
-//! The background work for documents: it records and seals each version switch, and moves old bodies out of the control
-//! state. Without a staged version or an old body it sets no timer.
+//! The background work for documents: it records and seals each version switch, and moves old
+//! bodies out of the control state. Without a staged version or an old body it sets no timer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -28,8 +28,8 @@ fn invalid(text: impl Into<String>) -> NodeError {
     Reason::Invalid.because(text).into()
 }
 
-/// Builds the content of a version. `may_be_empty` allows an empty body, or a table without rules. Fails on invalid
-/// JSON, an oversized body or a bad routing rule.
+/// Builds the content of a version. `may_be_empty` allows an empty body, or a table without rules.
+/// Fails on invalid JSON, an oversized body or a bad routing rule.
 pub fn check(
     name: &str,
     sent_type: &str,
@@ -75,7 +75,8 @@ pub fn check(
     Ok(Content::new(content_type.to_owned(), Blob(body.into())))
 }
 
-/// Editors on Windows add a byte order mark or write UTF-16, and the JSON parsers of devices take neither.
+/// Editors on Windows add a byte order mark or write UTF-16, and the JSON parsers of devices take
+/// neither.
 fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read = TextReader::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));

@@ -1,4 +1,5 @@
-//! Documents, their versions and their differences as the API, the console and the commands show them.
+//! Documents, their versions and their differences as the API, the console and the commands show
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -168,8 +169,8 @@ impl DocumentService {
         })
     }
 
-    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it
-    /// replaces.
+    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the
+    /// one that it replaces.
     pub async fn diff(
         &self,
         caller: &Caller,
@@ -214,7 +215,8 @@ impl DocumentService {
         .await
     }
 
-    /// The text that is compared. JSON on one line is laid out first, or each change would change everything.
+    /// The text that is compared. JSON on one line is laid out first, or each change would change
+    /// everything.
     async fn lines(&self, version: Option<&Version>) -> Result<String, NodeError> {
         let Some(content) = version.and_then(|version| version.content.as_ref()) else {
             return Ok(String::new());
@@ -286,7 +288,8 @@ impl Subsystem for DocumentService {
                 .collect();
             let table = self.current_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
-            // A table may have a rule for each device, so rules are added up by their first segment.
+            // A table may have a rule for each device, so rules are added up by their first
+            // segment.
             let mut routes = BTreeMap::<_, usize>::new();
             for rule in rules {
                 let start = rule

@@ -1,5 +1,6 @@
-//! Registers the chunk buckets with the store, and schedules their garbage collection. A collection moves old chunks
-//! out of the LSM tree and frees the space of deleted chunks (`store::index::chunks`).
+//! Registers the chunk buckets with the store, and schedules their garbage collection. A collection
+//! moves old chunks out of the LSM tree and frees the space of deleted chunks
+//! (`store::index::chunks`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,11 +18,12 @@ use ringfort_store::partition::chunks::Collected;
 
 const ACTIVITY: &str = "collecting chunks";
 const TICK: Duration = Duration::from_secs(2);
-/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times its own duration.
+/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times its own
+/// duration.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 10;
-/// After this many failures the retry delay starts to double, because damage lasts until someone repairs it and each
-/// attempt scans the bucket.
+/// After this many failures the retry delay starts to double, because damage lasts until someone
+/// repairs it and each attempt scans the bucket.
 const QUICK_RETRIES: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
@@ -62,7 +64,8 @@ impl Files {
                     .is_none_or(|retry| retry.at <= time::mono())
             });
 
-            // When disk space becomes low, collect every bucket, because even a little garbage is now worth freeing.
+            // When disk space becomes low, collect every bucket, because even a little garbage is
+            // now worth freeing.
             let was_low_on_space = is_low_on_space;
             is_low_on_space = self.store.is_short_of_space();
             if is_low_on_space && !was_low_on_space {

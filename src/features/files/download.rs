@@ -1,5 +1,6 @@
-//! Reads the chunks of one file version in order: from this node's disk if it has them, else from their owners. A slow
-//! client gets one chunk at a time. For a fast client, the next batch is read while the previous batch is sent.
+//! Reads the chunks of one file version in order: from this node's disk if it has them, else from
+//! their owners. A slow client gets one chunk at a time. For a fast client, the next batch is read
+//! while the previous batch is sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,12 +24,14 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The most chunks per disk read. Reads are batched because a thread switch costs as much as reading a chunk.
+/// The most chunks per disk read. Reads are batched because a thread switch costs as much as
+/// reading a chunk.
 const BATCH_CHUNKS: usize = 16;
-/// The most downloads that may read ahead. Each holds two batches, so together they hold 16 MiB. Other downloads read
-/// single chunks.
+/// The most downloads that may read ahead. Each holds two batches, so together they hold 16 MiB.
+/// Other downloads read single chunks.
 const READ_AHEAD_DOWNLOADS_MAX: usize = 8;
-/// A client that takes longer than this to consume a batch loses its read-ahead permit to a faster client.
+/// A client that takes longer than this to consume a batch loses its read-ahead permit to a faster
+/// client.
 const FAST_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
 /// The most threads that read chunks from the disk concurrently.
 const DISK_READS_MAX: usize = 4;
@@ -106,7 +109,8 @@ impl Download {
         }
     }
 
-    /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version is no longer kept.
+    /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version
+    /// is no longer kept.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
         self.read_ahead().await?;
         Ok(self.buffered.pop_front())
@@ -135,7 +139,8 @@ impl Download {
         )
         .await?;
 
-        // Grow the batch gradually, because the socket buffer makes even a slow client appear fast at first.
+        // Grow the batch gradually, because the socket buffer makes even a slow client appear fast
+        // at first.
         let count = (2 * fetched.len()).min(BATCH_CHUNKS);
         fetched.into_iter().try_for_each(|chunk| self.push(chunk))?;
         self.last_read = Some(time::mono());
@@ -148,7 +153,8 @@ impl Download {
             });
             if self.read_ahead_permit.is_some() {
                 self.prefetch = Some(worker::spawn("file-read", self.read_local(count)?));
-                // Yield, or the spawned read would not start on this thread until all buffered chunks are sent.
+                // Yield, or the spawned read would not start on this thread until all buffered
+                // chunks are sent.
                 tokio::task::yield_now().await;
             }
         }
@@ -175,7 +181,8 @@ impl Download {
             let permit = Arc::clone(&files.read_limits.disk).acquire_owned().await;
             worker::block("reading a file", move || {
                 let _permit = permit;
-                // Treat a damaged chunk as missing: the store reports the damage, and another owner has a replica.
+                // Treat a damaged chunk as missing: the store reports the damage, and another owner
+                // has a replica.
                 let read = |key: IndexKey| {
                     (
                         key.clone(),
@@ -250,7 +257,8 @@ impl Download {
         Ok(chunk)
     }
 
-    /// Validates the length of the next chunk, and buffers the part that lies in the requested range.
+    /// Validates the length of the next chunk, and buffers the part that lies in the requested
+    /// range.
     fn push(&mut self, chunk: Bytes) -> Result<(), NodeError> {
         let chunk_start = self.remaining.start - self.remaining.start % CHUNK_BYTES as u64;
         let offset_in_chunk = |offset: u64| {

@@ -1,8 +1,8 @@
-//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of each partition (the
-//! first reachable node among its replicas) drops the expired uploads from its rows. The search for orphaned chunks, to
-//! which no row refers, reads all files. So it runs only after startup, after many failed deletions, and once a day. It
-//! is throttled like the scrub (the background check for damaged data), and each sweep resumes it where the last one
-//! stopped.
+//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of
+//! each partition (the first reachable node among its replicas) drops the expired uploads from its
+//! rows. The search for orphaned chunks, to which no row refers, reads all files. So it runs only
+//! after startup, after many failed deletions, and once a day. It is throttled like the scrub (the
+//! background check for damaged data), and each sweep resumes it where the last one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -31,16 +31,18 @@ const ORPHAN_SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
-/// A partition with more rows than this is scanned at the scrub's low priority, because a single upload causes a rescan
-/// of all its rows.
+/// A partition with more rows than this is scanned at the scrub's low priority, because a single
+/// upload causes a rescan of all its rows.
 const URGENT_ROWS_MAX: u64 = 100;
-/// The most failed deletions that a node remembers for a retry. Further failures trigger an orphan search.
+/// The most failed deletions that a node remembers for a retry. Further failures trigger an orphan
+/// search.
 const PENDING_DELETIONS_MAX: usize = 1024;
 
 /// State that carries over between sweeps, for each bucket and partition.
 #[derive(Default)]
 struct Progress {
-    /// The Merkle root at which the partition had no upload that could expire. It is skipped until the root changes.
+    /// The Merkle root at which the partition had no upload that could expire. It is skipped until
+    /// the root changes.
     clean: BTreeMap<(BucketId, PartitionId), u64>,
     /// The partitions that the current orphan search has yet to read.
     unsearched: BTreeSet<(BucketId, PartitionId)>,
@@ -123,7 +125,8 @@ impl Files {
             .unsearched
             .retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
 
-        // Start at a random partition, so that every partition is searched even if no search ever completes.
+        // Start at a random partition, so that every partition is searched even if no search ever
+        // completes.
         let [first, ..] = draw().to_le_bytes();
         let began = time::mono();
         let mut outcome = Ok(());
@@ -132,7 +135,8 @@ impl Files {
                 let owners =
                     self.cluster
                         .live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
-                // Without a majority every operation would time out. The quorum alarms already report that.
+                // Without a majority every operation would time out. The quorum alarms already
+                // report that.
                 if !self.has_majority(bucket, partition, owners.len()) {
                     continue;
                 }
@@ -181,7 +185,8 @@ impl Files {
             return Ok(());
         }
 
-        // The local replica only selects candidates. The edit reads each row again, and reports it if it is unreadable.
+        // The local replica only selects candidates. The edit reads each row again, and reports it
+        // if it is unreadable.
         let now_ms = self.cluster.time_ms();
         let is_due = move |object: &Object| match decode_stored_row(object.live(0).next()) {
             Ok(row) => row.keeps_uploads().then(|| row.has_expired(now_ms)),
@@ -264,7 +269,8 @@ impl Files {
 
             for (key, mut chunks) in listed {
                 let file = bucket.file(key);
-                // Read the row after listing the chunks. An earlier read could miss an upload that has begun since.
+                // Read the row after listing the chunks. An earlier read could miss an upload that
+                // has begun since.
                 let row = self.read_row(&file).await?;
                 chunks.retain(|chunk| !row.refers_to(chunk.upload));
                 self.delete_chunks(&file, chunks).await?;
@@ -273,8 +279,8 @@ impl Files {
         Ok(())
     }
 
-    /// Scans the next page of the local replica. Returns each key for which `select` gives a value, with that value, or
-    /// `None` when the scan is complete.
+    /// Scans the next page of the local replica. Returns each key for which `select` gives a value,
+    /// with that value, or `None` when the scan is complete.
     async fn next_page<T: Send + 'static>(
         &self,
         scan: &mut Scan,
@@ -326,7 +332,8 @@ impl Files {
         });
     }
 
-    /// Deletes the chunks of uploads that can never be current again. The next sweep retries failed deletions.
+    /// Deletes the chunks of uploads that can never be current again. The next sweep retries failed
+    /// deletions.
     pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped: Vec<Extent>) {
         for extent in dropped {
             if self.try_delete(file, extent).await {
@@ -341,8 +348,8 @@ impl Files {
         }
     }
 
-    /// Retries failed deletions, because an orphan search would find only the chunks on this node. Stops at the first
-    /// failure, because each failure takes seconds.
+    /// Retries failed deletions, because an orphan search would find only the chunks on this node.
+    /// Stops at the first failure, because each failure takes seconds.
     async fn retry_deletions(&self) {
         loop {
             let Some((file, extent)) = self.pending_deletions.lock().pop() else {
@@ -370,7 +377,8 @@ impl Files {
         let count = chunks.len() as u64;
         let delete = |chunk| async move {
             match self.write_chunk(file, chunk, Action::Delete).await {
-                // A damaged chunk cannot be overwritten until it is repaired. Delete the other chunks anyway.
+                // A damaged chunk cannot be overwritten until it is repaired. Delete the other
+                // chunks anyway.
                 Err(NodeError::Corrupt { .. }) => {
                     self.health.has_orphans.store(true, Ordering::Relaxed);
                     Ok(())

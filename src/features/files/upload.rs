@@ -1,5 +1,5 @@
-//! Cuts an arriving file into chunks, stores them, and commits the new version. An upload that is dropped before its
-//! commit removes what it has stored.
+//! Cuts an arriving file into chunks, stores them, and commits the new version. An upload that is
+//! dropped before its commit removes what it has stored.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,10 +26,11 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How long one chunk may take to arrive. This allows for links with a third of the bandwidth of NB-IoT.
+/// How long one chunk may take to arrive. This allows for links with a third of the bandwidth of
+/// NB-IoT.
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is far below
-/// `UPLOAD_STALL_TIMEOUT_MS`.
+/// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is
+/// far below `UPLOAD_STALL_TIMEOUT_MS`.
 const RENEW_EVERY: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -59,7 +60,8 @@ pub struct Upload {
     md5: Option<Md5>,
     renewed: Instant,
     phase: Phase,
-    /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds concurrent cleanups.
+    /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds
+    /// concurrent cleanups.
     permit: Option<WaitPlace>,
 }
 
@@ -73,7 +75,8 @@ enum Phase {
 }
 
 impl Files {
-    /// Checks all that can be checked before the first byte, and enters the upload into the file's row.
+    /// Checks all that can be checked before the first byte, and enters the upload into the file's
+    /// row.
     pub async fn begin_upload(
         self: &Arc<Self>,
         caller: &Caller,
@@ -114,7 +117,8 @@ impl Files {
             permit,
         };
 
-        // Run the edit in its own task, so that the abort after a client disconnects cannot overtake it.
+        // Run the edit in its own task, so that the abort after a client disconnects cannot
+        // overtake it.
         let begun = worker::spawn("file-begin", async move {
             match upload.files.edit(&upload.file, &begin).await {
                 Ok(_) => Ok(upload),
@@ -129,8 +133,9 @@ impl Files {
         begun.await.unwrap_or(Err(NodeError::Stopping))
     }
 
-    /// Removes an unfinished upload from its row, and returns the new row. Retries until the sweeper would expire the
-    /// upload. Otherwise uploads broken by a short network split would block their key until then.
+    /// Removes an unfinished upload from its row, and returns the new row. Retries until the
+    /// sweeper would expire the upload. Otherwise uploads broken by a short network split would
+    /// block their key until then.
     async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<Row, NodeError> {
         let began = time::mono();
         loop {
@@ -176,8 +181,8 @@ impl Chunker {
 }
 
 impl Upload {
-    /// Stores the body, verifies its size and digests, and commits it. Returns once it is on disk and is the file's
-    /// current version.
+    /// Stores the body, verifies its size and digests, and commits it. Returns once it is on disk
+    /// and is the file's current version.
     pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
         Box::pin(self.store_chunks(Chunker {
             body,
@@ -204,8 +209,8 @@ impl Upload {
             });
         }
 
-        // hyper reports some HTTP/2 stream resets as the end of the body, and drops this future at its next await.
-        // Yield, so that such a truncated upload is not committed.
+        // hyper reports some HTTP/2 stream resets as the end of the body, and drops this future at
+        // its next await. Yield, so that such a truncated upload is not committed.
         tokio::task::yield_now().await;
 
         let version = Version {
@@ -231,7 +236,8 @@ impl Upload {
             Ok::<_, NodeError>(next.map(|next| (next, (upload, chunker))))
         });
 
-        // Divide the write permits among the running uploads, so that their queued chunks take little memory.
+        // Divide the write permits among the running uploads, so that their queued chunks take
+        // little memory.
         let concurrency = (CONCURRENT_WRITES_MAX / files.permits.uploads_now().max(1)).max(1);
         pin!(chunks)
             .try_for_each_concurrent(concurrency, |(chunk, bytes)| {
@@ -267,15 +273,16 @@ impl Upload {
             .share
             .as_ref()
             .map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
-        // `begin_upload` checked that the file fits the write quota. Its key is charged too, and that extra charge must
-        // not fail the last chunk.
+        // `begin_upload` checked that the file fits the write quota. Its key is charged too, and
+        // that extra charge must not fail the last chunk.
         if self.options.size != Some(self.size + bytes.len() as u64) {
             charged?;
         }
 
         if self.renewed.elapsed() >= RENEW_EVERY {
             self.renewed = time::mono();
-            // Fail only if the upload was dropped. After any other error there is time for several more renewals.
+            // Fail only if the upload was dropped. After any other error there is time for several
+            // more renewals.
             if let Err(dropped @ NodeError::Control(_)) =
                 self.files.edit(&self.file, &Edit::Renew(self.id)).await
             {
@@ -311,7 +318,8 @@ impl Upload {
             }
         };
 
-        // Otherwise an earlier try has stored the file, or it has been replaced already. `drop` cleans up after both.
+        // Otherwise an earlier try has stored the file, or it has been replaced already. `drop`
+        // cleans up after both.
         if row.current.as_ref() == Some(version) {
             self.phase = Phase::Finished;
         }

@@ -1,4 +1,5 @@
-//! Checks and makes the tokens of devices. `jsonwebtoken` reads and writes them; `ring` and `ed25519-dalek` do the cryptography.
+//! Checks and makes the tokens of devices. `jsonwebtoken` reads and writes them; `ring` and
+//! `ed25519-dalek` do the cryptography.
 
 use std::sync::{Arc, Once};
 
@@ -63,7 +64,8 @@ impl Audience {
 #[derive(Deserialize)]
 struct SentHeader {
     alg: String,
-    /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only known one is `b64` (RFC 7797), as true.
+    /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only known one is `b64`
+    /// (RFC 7797), as true.
     crit: Option<Vec<String>>,
     b64: Option<bool>,
 }
@@ -284,7 +286,8 @@ pub fn issuer(token: &str) -> Option<String> {
         .map(|claims: Claims| claims.iss)
 }
 
-/// Checks the signature and the form. The caller checks the times and the block list, on every request.
+/// Checks the signature and the form. The caller checks the times and the block list, on every
+/// request.
 pub fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();
     let unread = "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";

@@ -1,4 +1,5 @@
-//! The keys of a fleet as PEM text: Ed25519 and P-256, in the forms that OpenSSL and JWT libraries write.
+//! The keys of a fleet as PEM text: Ed25519 and P-256, in the forms that OpenSSL and JWT libraries
+//! write.
 
 use std::io;
 
@@ -16,7 +17,8 @@ const P256_PUBLIC: &[u8] =
 /// Version 1 of PKCS #8. `ring` would write version 2, which OpenSSL 3.0 does not read.
 const ED25519_PRIVATE: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// PEM is ASCII. This drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts around lines.
+/// PEM is ASCII. This drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts
+/// around lines.
 fn ascii(text: &[u8]) -> String {
     let text: String = text
         .iter()

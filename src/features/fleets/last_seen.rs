@@ -1,5 +1,6 @@
-//! Remembers the last request of each device (ADR 50). A request only updates this node's memory; a query merges the
-//! tables of all nodes. Each node saves its table in the background, at a bounded rate.
+//! Remembers the last request of each device (ADR 50). A request only updates this node's memory; a
+//! query merges the tables of all nodes. Each node saves its table in the background, at a bounded
+//! rate.
 
 mod file;
 pub mod table;
@@ -37,7 +38,8 @@ pub const FOUND_MAX: usize = 500;
 const ROWS_PER_LOCK: usize = 1024;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
-/// A large table is saved less often, so that the cost does not grow with it: a million devices about once an hour.
+/// A large table is saved less often, so that the cost does not grow with it: a million devices
+/// about once an hour.
 const SAVED_ROWS_PER_S: u64 = 300;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -56,7 +58,8 @@ pub struct LastSeen {
 pub struct DeviceCounts {
     /// Devices that have made a request with their own token.
     pub known: u64,
-    /// Those that have done so in the last 15 minutes, and were neither blocked nor refused for their token.
+    /// Those that have done so in the last 15 minutes, and were neither blocked nor refused for
+    /// their token.
     pub active: u64,
     /// False beyond 1,024 devices, whose counts are estimated from a sample.
     pub is_exact: bool,
@@ -115,7 +118,8 @@ impl LastSeen {
         })
     }
 
-    /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact that does not match.
+    /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact
+    /// that does not match.
     pub async fn find(
         self: &Arc<Self>,
         search: &DeviceSearch,
@@ -298,7 +302,8 @@ impl LastSeen {
         )
     }
 
-    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so an error stops nothing.
+    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so an
+    /// error stops nothing.
     pub async fn run(self: Arc<Self>) {
         self.run_blocking("loading the device contacts", Self::load)
             .await;
@@ -326,7 +331,8 @@ impl LastSeen {
         }
     }
 
-    /// Waits until a fleet is removed. A state that has not caught up after a start only lacks fleets, and removes none.
+    /// Waits until a fleet is removed. A state that has not caught up after a start only lacks
+    /// fleets, and removes none.
     async fn fleet_removed(&self) {
         let mut control_changes = self.control.watch_index();
         loop {

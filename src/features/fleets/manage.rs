@@ -35,7 +35,8 @@ pub struct Document {
     pub write: Vec<String>,
     #[schemars(range(min = 1))]
     pub rate: Option<u32>,
-    /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its volume.
+    /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its
+    /// volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<u64>,
 }
@@ -92,7 +93,8 @@ pub struct KeyView {
     pub written: String,
 }
 
-/// A line of a backup. A fleet's blocked ids may take several lines, and each repeats its definition.
+/// A line of a backup. A fleet's blocked ids may take several lines, and each repeats its
+/// definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedFleet {
     name: String,
@@ -420,8 +422,8 @@ pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
     )
 }
 
-/// The commands that restore fleets, and the fleets that already exist with keys. Those keep their definition but get
-/// the saved blocks too.
+/// The commands that restore fleets, and the fleets that already exist with keys. Those keep their
+/// definition but get the saved blocks too.
 fn plan_restore(
     state: &State,
     saved: &[SavedFleet],
@@ -470,7 +472,8 @@ fn plan_restore(
     Ok((commands, kept))
 }
 
-/// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are here.
+/// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are
+/// here.
 pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
     let mut copy = state.clone();
     for command in plan_restore(state, saved)?.0 {

@@ -1,4 +1,5 @@
-//! Finds keys by an index. Each round asks a read quorum of every partition for candidates, and then reads those.
+//! Finds keys by an index. Each round asks a read quorum of every partition for candidates, and
+//! then reads those.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +97,8 @@ struct Run<'r> {
 }
 
 impl Indexes {
-    /// A page of the keys whose field matches, in the order of their values. It fails instead of leaving keys out.
+    /// A page of the keys whose field matches, in the order of their values. It fails instead of
+    /// leaving keys out.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<Found, NodeError> {
         // The index of `device.model` is called `device_model` by default.
         let of_field = ringfort_proto::control::schemas::name_for(&query.index);
@@ -148,7 +150,8 @@ impl Run<'_> {
     }
 
     async fn page(mut self) -> Result<Found, NodeError> {
-        // The cursor is always a candidate. Any other position could reveal keys outside a limited token's prefix.
+        // The cursor is always a candidate. Any other position could reveal keys outside a limited
+        // token's prefix.
         let mut found = Found::new(self.query.limit, self.query.with_values);
         let mut passed = None;
         loop {

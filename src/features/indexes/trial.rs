@@ -1,5 +1,5 @@
-//! Tries a new index on the first values of its bucket. An index that leaves values out still becomes ready, so its
-//! queries would silently find nothing.
+//! Tries a new index on the first values of its bucket. An index that leaves values out still
+//! becomes ready, so its queries would silently find nothing.
 
 use ringfort_proto::kv::index::{Definition, Type, numbers};
 use ringfort_proto::kv::pointer;

@@ -1,5 +1,5 @@
-//! When the ids of one bucket departed. The tombstones of their rows are soon purged, so each node keeps the latest
-//! departures in memory.
+//! When the ids of one bucket departed. The tombstones of their rows are soon purged, so each node
+//! keeps the latest departures in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -15,8 +15,8 @@ use ringfort_runtime::admission::share::Share;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// A device cannot displace a bucket's presence that is younger than this. Each change is audited, so a loop over many
-/// buckets must be slow.
+/// A device cannot displace a bucket's presence that is younger than this. Each change is audited,
+/// so a loop over many buckets must be slow.
 const YOUNG_FOR: Duration = Duration::from_secs(60);
 
 impl Tracked {
@@ -52,7 +52,8 @@ impl Tracked {
 }
 
 impl Presence {
-    /// Stops presence in buckets where nobody is present, until this caller may start it in another.
+    /// Stops presence in buckets where nobody is present, until this caller may start it in
+    /// another.
     pub(super) async fn make_room(self: &Arc<Self>, caller: &Caller) -> Result<(), NodeError> {
         let of_any_bucket = caller.share.as_ref().filter(|_| !caller.is_limited());
         let most = of_any_bucket.map_or(BUCKETS_MAX, |_| BUCKETS_OF_TOKENS_MAX);
@@ -77,7 +78,8 @@ impl Presence {
         Err(Reason::Full.because(why).into())
     }
 
-    /// An id that arrives at this very moment loses its row, and arrives again with its next renewal.
+    /// An id that arrives at this very moment loses its row, and arrives again with its next
+    /// renewal.
     async fn is_unused(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<bool, NodeError> {
         let Some(tracked) = self.tracked(self.control.view().named(bucket)?.id) else {
             return Ok(false);

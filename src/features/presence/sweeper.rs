@@ -1,5 +1,5 @@
-//! The background work for one bucket with presence. It applies row changes to the roster, notifies the bucket's
-//! watchers, and removes the rows of ids that have stopped renewing.
+//! The background work for one bucket with presence. It applies row changes to the roster, notifies
+//! the bucket's watchers, and removes the rows of ids that have stopped renewing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -30,9 +30,11 @@ const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 /// Each try reads all rows, and fails again until the lost ones are repaired or overwritten.
 const DAMAGE_RETRY: Duration = Duration::from_secs(120);
-/// Departures that are written at once. They share syncs, and leave room for the requests of devices.
+/// Departures that are written at once. They share syncs, and leave room for the requests of
+/// devices.
 const DEPARTURES_AT_ONCE: usize = 128;
-/// A node that was cut off needs this long to hear from all others again. Until then it would treat them as lost.
+/// A node that was cut off needs this long to hear from all others again. Until then it would treat
+/// them as lost.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Presence {
@@ -69,7 +71,8 @@ impl Presence {
         // If presence has only just begun, watchers have missed only the current rows.
         let mut is_new = tracked.rows >= self.first_new && tracked.roster.lock().is_none();
         loop {
-            // The try itself may find a gap. It then ends before it has seen the intact rows, and the next one is due.
+            // The try itself may find a gap. It then ends before it has seen the intact rows, and
+            // the next one is due.
             let gaps = self.store.gaps().all();
             let error = match self.watches.follow(tracked.rows) {
                 Ok(changes) => self.take_changes(tracked, changes, &mut is_new).await,

@@ -157,7 +157,8 @@ impl Presence {
         })
     }
 
-    /// The departures that this node remembers of the ids with a prefix, the latest first. They are a moment behind.
+    /// The departures that this node remembers of the ids with a prefix, the latest first. They are
+    /// a moment behind.
     pub async fn departed(
         self: &Arc<Self>,
         bucket: &str,
@@ -171,7 +172,8 @@ impl Presence {
         Ok(departed)
     }
 
-    /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has every acknowledged change.
+    /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has
+    /// every acknowledged change.
     pub(super) async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
         if let Some(roster) = tracked

@@ -1,5 +1,5 @@
-//! Moves dead jobs into the [`archive`] and out of it. A group's row keeps only its latest dead jobs; the archive
-//! stores each older one in a row of its own.
+//! Moves dead jobs into the [`archive`] and out of it. A group's row keeps only its latest dead
+//! jobs; the archive stores each older one in a row of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -48,7 +48,8 @@ impl ArchivedJob {
 }
 
 impl Queues {
-    /// Archives the excess dead jobs of a group. If `key` is an archived job, deletes it once its retention has ended.
+    /// Archives the excess dead jobs of a group. If `key` is an archived job, deletes it once its
+    /// retention has ended.
     pub(super) async fn archive_or_purge(&self, key: &IndexKey) -> Result<(), NodeError> {
         let name = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
         if name.starts_with(UNGROUPED_PREFIX) && archive::group_of(name).is_none() {
@@ -77,8 +78,8 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the row is an archived job whose retention has ended. Both the cluster time and the recent history of
-    /// this node's clock must agree, so that a clock jump deletes nothing early.
+    /// Whether the row is an archived job whose retention has ended. Both the cluster time and the
+    /// recent history of this node's clock must agree, so that a clock jump deletes nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &Row) -> bool {
         if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
             return false;
@@ -94,7 +95,8 @@ impl Queues {
         )
     }
 
-    /// Copies a dead job to the archive. Like a worker's report, this write is allowed when disk space is low.
+    /// Copies a dead job to the archive. Like a worker's report, this write is allowed when disk
+    /// space is low.
     async fn copy_to_archive(
         &self,
         from: &IndexKey,
@@ -158,7 +160,8 @@ impl Queues {
         ArchivedJob::decode(key, value.as_ref())
     }
 
-    /// Visits each archived job whose key starts with `prefix`, together with its group, until `visit` returns false.
+    /// Visits each archived job whose key starts with `prefix`, together with its group, until
+    /// `visit` returns false.
     async fn visit_archive(
         &self,
         queue: &Queue,
@@ -313,7 +316,8 @@ impl Queues {
 
     /// Retries as many dead jobs as fit into the group, in the order of their puts.
     async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
-        // Finish archiving first, because jobs that are archived during the retry would lose their order.
+        // Finish archiving first, because jobs that are archived during the retry would lose their
+        // order.
         let key = queue.key(group)?;
         self.archive_or_purge(&key).await?;
 

@@ -1,5 +1,5 @@
-//! Finds the group whose first job holds up the most others. Such jobs count as delayed, which hides the cause when a
-//! queue's workers get nothing.
+//! Finds the group whose first job holds up the most others. Such jobs count as delayed, which
+//! hides the cause when a queue's workers get nothing.
 
 use ringfort_base::time;
 use ringfort_observe::outcomes::dependencies::Obstacle;

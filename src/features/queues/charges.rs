@@ -1,5 +1,6 @@
-//! Charges the writes of a job to the volume of the device that put it. A run is charged when it has ended, so a
-//! device could stock up on waiting jobs; once it is deep in debt, those are held back.
+//! Charges the writes of a job to the volume of the device that put it. A run is charged when it
+//! has ended, so a device could stock up on waiting jobs; once it is deep in debt, those are held
+//! back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +17,11 @@ use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// A run may write this much without a charge to its device, so that ordinary jobs cost no extra messages.
+/// A run may write this much without a charge to its device, so that ordinary jobs cost no extra
+/// messages.
 const UNCHARGED_BYTES: u64 = 2048;
-/// A debt that is paid sooner holds no job back. Each deferral is a write, so it must last long enough to pay off.
+/// A debt that is paid sooner holds no job back. Each deferral is a write, so it must last long
+/// enough to pay off.
 const HOLD_MIN: Duration = Duration::from_secs(10 * 60);
 const DEBTORS_MAX: usize = 16_384;
 
@@ -62,8 +65,8 @@ impl Queues {
         });
     }
 
-    /// How long a job must wait for its device's debt. A job with a group never does: it would hold up other devices,
-    /// and the size of a group bounds what can wait there.
+    /// How long a job must wait for its device's debt. A job with a group never does: it would hold
+    /// up other devices, and the size of a group bounds what can wait there.
     pub fn hold_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
         let paid = *self
             .debtors

@@ -1,6 +1,6 @@
-//! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node scans the partitions
-//! for which it is the first live owner (the first reachable replica), skipping unchanged ones. A stored counter would
-//! make every change of a job write a second key.
+//! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node
+//! scans the partitions for which it is the first live owner (the first reachable replica),
+//! skipping unchanged ones. A stored counter would make every change of a job write a second key.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -36,25 +36,27 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_EVERY: Duration = Duration::from_secs(5);
-/// A scan's result is cached for a multiple of the scan's duration: the first factor applies to interactive requests,
-/// the second to background counts for alarms.
+/// A scan's result is cached for a multiple of the scan's duration: the first factor applies to
+/// interactive requests, the second to background counts for alarms.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
-/// A queue that no worker has polled for this long is unattended. This is twice the longest that a worker's poll may
-/// wait.
+/// A queue that no worker has polled for this long is unattended. This is twice the longest that a
+/// worker's poll may wait.
 const UNATTENDED_MS: u64 = 10 * 60_000;
 /// The most rows that one scan passes to [`Queues::advance_row`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
-/// An unchanged partition is rescanned after this time, to find dead jobs whose retention has ended.
+/// An unchanged partition is rescanned after this time, to find dead jobs whose retention has
+/// ended.
 const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.
 struct PartitionCounts {
     counts: Counts,
     blocked: Option<BlockedGroup>,
-    /// The counts are valid while the partition has this Merkle root and the cluster time is within `valid_ms`.
+    /// The counts are valid while the partition has this Merkle root and the cluster time is within
+    /// `valid_ms`.
     root: Option<u64>,
     valid_ms: Range<u64>,
 }
@@ -112,8 +114,8 @@ impl Queues {
         }
     }
 
-    /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now` marks an interactive
-    /// request, which needs fresher counts.
+    /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now`
+    /// marks an interactive request, which needs fresher counts.
     async fn count_cluster_wide(
         self: &Arc<Self>,
         queue: &Queue,
@@ -122,7 +124,8 @@ impl Queues {
         let view = self.control.view();
         let owners = self.owners(queue);
         let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
-        // Also query members that are the first owner of no partition, because workers may be polling them.
+        // Also query members that are the first owner of no partition, because workers may be
+        // polling them.
         let should_query =
             |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
         let nodes: Vec<_> = view
@@ -249,8 +252,9 @@ impl Queues {
         Ok(Counts { asked_ms, ..counts })
     }
 
-    /// Counts the jobs in these partitions. Also returns rows to advance that the search for due rows misses: rows
-    /// written by a clock that was ahead, and expired archive rows. Blocks the thread.
+    /// Counts the jobs in these partitions. Also returns rows to advance that the search for due
+    /// rows misses: rows written by a clock that was ahead, and expired archive rows. Blocks the
+    /// thread.
     fn scan(
         &self,
         queue: &Queue,
@@ -443,8 +447,8 @@ impl Subsystem for Queues {
         .into()
     }
 
-    /// Raises alarms for dead jobs and unattended queues. They include neither group names nor job errors, which may be
-    /// personal data.
+    /// Raises alarms for dead jobs and unattended queues. They include neither group names nor job
+    /// errors, which may be personal data.
     fn findings(&self) -> Vec<Finding> {
         let counted = self.latest_counts.lock();
         let is_long_ago = |at_ms: Option<u64>| {

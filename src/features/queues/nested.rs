@@ -1,5 +1,6 @@
-//! Handles the requests that a running job makes. A put into a full group needs care: the group must not deadlock on
-//! its own running job, and the job must not be retried for ever, repeating its earlier puts each time.
+//! Handles the requests that a running job makes. A put into a full group needs care: the group
+//! must not deadlock on its own running job, and the job must not be retried for ever, repeating
+//! its earlier puts each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +24,8 @@ use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
 use ringfort_runtime::error::NodeError;
 
-/// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is used up too.
+/// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is
+/// used up too.
 const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS_MAX: usize = 32;
@@ -31,7 +33,8 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 /// One run of a job of the app.
 pub struct JobRun {
     pub job: RunningJob,
-    /// Limits the run's concurrent calls to app objects. Without a limit, every run could overload the same object.
+    /// Limits the run's concurrent calls to app objects. Without a limit, every run could overload
+    /// the same object.
     call_permits: Semaphore,
     /// A hash of each group to which this run has added a job.
     target_groups: Mutex<BTreeSet<Tag>>,
@@ -71,14 +74,15 @@ impl JobRun {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later puts of this run must
-    /// go to the group instead of returning a saved result.
+    /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later
+    /// puts of this run must go to the group instead of returning a saved result.
     pub fn record_cancel(&self) {
         self.has_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies the call by class,
-    /// object id, method, idempotency key and perhaps argument. Only another run may repeat it with another `argument`.
+    /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies
+    /// the call by class, object id, method, idempotency key and perhaps argument. Only another run
+    /// may repeat it with another `argument`.
     pub async fn call(
         &self,
         once: Option<Vec<String>>,
@@ -112,8 +116,8 @@ fn hash_of(request: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
-    /// the queue is unknown, so this is true of every job that has a group.
+    /// Whether this job's group is so full that a put may be waiting for the job to end. For a
+    /// worker outside the app the queue is unknown, so this is true of every job that has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -166,7 +170,8 @@ impl Queues {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
-                // Return a permanent error. A transient one would refund the try, and the job would retry for ever.
+                // Return a permanent error. A transient one would refund the try, and the job would
+                // retry for ever.
                 Err(NodeError::GroupFull)
                     if began.elapsed() > GROUP_FULL_TIMEOUT
                         || run.job.blocks_group(&queue.name, Some(group)) =>
@@ -189,8 +194,8 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`] if the job can simply
-    /// run later.
+    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`]
+    /// if the job can simply run later.
     async fn choose_reserve(
         &self,
         run: &JobRun,

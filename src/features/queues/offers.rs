@@ -1,6 +1,6 @@
-//! Keeps this node's [`Window`] of ready rows in sync with its store. An offer lists keys from that window, as
-//! candidates for a worker. The window is updated only when a worker polls for jobs, so a queue without workers costs
-//! nothing.
+//! Keeps this node's [`Window`] of ready rows in sync with its store. An offer lists keys from that
+//! window, as candidates for a worker. The window is updated only when a worker polls for jobs, so
+//! a queue without workers costs nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ use ringfort_store::partition::skip_damaged;
 
 /// How long [`Owners`] is cached.
 const OWNERS_CACHE_TTL: Duration = Duration::from_millis(250);
-/// If more keys than this have changed, refilling the window from the index is cheaper than reading each key.
+/// If more keys than this have changed, refilling the window from the index is cheaper than reading
+/// each key.
 const CHANGES_MAX: usize = 2048;
 /// How long a request waits for the index of a new queue to be built.
 const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -41,21 +42,23 @@ const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) struct Offers {
     window: Window,
     cursor: Option<Cursor>,
-    /// The layout version for which the window was filled. `None` forces a refill, as when the index was incomplete.
+    /// The layout version for which the window was filled. `None` forces a refill, as when the
+    /// index was incomplete.
     layout: Option<u64>,
     /// The store's count of repairs when the window was begun.
     repairs: u64,
     homes: Homes,
 }
 
-/// For each node, a partition of which it is the preferred owner. The window files a job without a group under the home
-/// of the node that wrote it. That node then offers the job, and can lease it in one Paxos round.
+/// For each node, a partition of which it is the preferred owner. The window files a job without a
+/// group under the home of the node that wrote it. That node then offers the job, and can lease it
+/// in one Paxos round.
 ///
 /// It is empty unless every owner replicates the whole queue and follows this rule.
 type Homes = BTreeMap<NodeId, PartitionId>;
 
-/// All nodes that replicate a queue, each with the partitions for which it is the first live owner: the preferred one
-/// among the reachable replicas.
+/// All nodes that replicate a queue, each with the partitions for which it is the first live owner:
+/// the preferred one among the reachable replicas.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
@@ -65,8 +68,8 @@ pub(super) struct Owners {
     until: SteadyTime,
 }
 
-/// A row's key and partition, with its head and version if it is stored locally. These are the arguments of
-/// [`Window::update_row`].
+/// A row's key and partition, with its head and version if it is stored locally. These are the
+/// arguments of [`Window::update_row`].
 type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 
 impl Queues {
@@ -117,7 +120,8 @@ impl Queues {
         Arc::clone(&owners)
     }
 
-    /// The current times and the partitions for which this node is the first live owner, as input for the window.
+    /// The current times and the partitions for which this node is the first live owner, as input
+    /// for the window.
     fn moment(&self, queue: &Queue, now_ms: u64) -> OfferContext {
         let leads = self
             .owners(queue)
@@ -132,7 +136,8 @@ impl Queues {
         }
     }
 
-    /// The owner to ask first, according to the local replica. `None` if that does not show the whole queue.
+    /// The owner to ask first, according to the local replica. `None` if that does not show the
+    /// whole queue.
     pub(super) async fn preferred_owner(
         self: &Arc<Self>,
         queue: &Queue,
@@ -174,8 +179,8 @@ impl Queues {
         Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
     }
 
-    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the requester's cluster
-    /// time.
+    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the
+    /// requester's cluster time.
     pub(super) async fn wait_for_offer(
         self: &Arc<Self>,
         queue: &Queue,
@@ -199,8 +204,8 @@ impl Queues {
         }
     }
 
-    /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm, and the other
-    /// owners offer it.
+    /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm,
+    /// and the other owners offer it.
     fn read_local_row(
         &self,
         bucket: BucketId,
@@ -227,7 +232,8 @@ impl Queues {
         ))
     }
 
-    /// Updates the window with every change that is durable on this node. The returned receiver signals later changes.
+    /// Updates the window with every change that is durable on this node. The returned receiver
+    /// signals later changes.
     async fn update_window(
         self: &Arc<Self>,
         queue: &Queue,
@@ -286,8 +292,8 @@ impl Queues {
         Ok(changed.more)
     }
 
-    /// Waits until the `ready` index is built. Returns false if damage keeps some partitions from being indexed, which
-    /// has its own alarm and must not stop the rest of the queue.
+    /// Waits until the `ready` index is built. Returns false if damage keeps some partitions from
+    /// being indexed, which has its own alarm and must not stop the rest of the queue.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
         let until = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
@@ -305,7 +311,8 @@ impl Queues {
         }
     }
 
-    /// Reads the next page of the `ready` index. Returns the position reached and the rows. Blocks the thread.
+    /// Reads the next page of the `ready` index. Returns the position reached and the rows. Blocks
+    /// the thread.
     fn read_ready_page(
         &self,
         bucket: BucketId,

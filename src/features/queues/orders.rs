@@ -1,4 +1,5 @@
-//! Lists the jobs of a group and the waiting or dead jobs of a queue, and retries, drops or cancels them.
+//! Lists the jobs of a group and the waiting or dead jobs of a queue, and retries, drops or cancels
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +64,8 @@ fn invalid_cursor() -> NodeError {
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// Divides the list. It stays the same for all pages, so that no group is listed twice or left out.
+    /// Divides the list. It stays the same for all pages, so that no group is listed twice or left
+    /// out.
     horizon_ms: u64,
     is_beyond: bool,
     after: Option<Vec<u8>>,
@@ -124,8 +126,8 @@ impl JobsChanged {
 }
 
 impl JobSelection {
-    /// Returns the group for the access check, the row's key, and the selected jobs of that row. A key of `None` means
-    /// all rows.
+    /// Returns the group for the access check, the row's key, and the selected jobs of that row. A
+    /// key of `None` means all rows.
     fn parse(
         self,
         order: JobCommand,
@@ -184,7 +186,8 @@ impl Queues {
             || self.read_archived(queue, &id).await?.is_some())
     }
 
-    /// The groups whose names contain the phrase, and whether the search has ended before the last group.
+    /// The groups whose names contain the phrase, and whether the search has ended before the last
+    /// group.
     pub async fn find_groups(
         &self,
         queue: &Queue,
@@ -217,9 +220,9 @@ impl Queues {
         ))
     }
 
-    /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within the longest back-off
-    /// come first, from the one that waits longest, and then the later ones. So neither a backlog nor jobs for later days
-    /// hide those that keep failing.
+    /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within
+    /// the longest back-off come first, from the one that waits longest, and then the later ones.
+    /// So neither a backlog nor jobs for later days hide those that keep failing.
     pub async fn list_waiting_jobs(
         &self,
         queue: &Queue,
@@ -336,8 +339,8 @@ impl Queues {
             Box::pin(self.control.require_level(caller, Level::FOUR)).await?;
         }
 
-        // Cancels by programs are not audited, because they can be as frequent as puts. The audit entry omits the
-        // group's name, which may be personal data.
+        // Cancels by programs are not audited, because they can be as frequent as puts. The audit
+        // entry omits the group's name, which may be personal data.
         if order != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match order {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),

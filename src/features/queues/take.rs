@@ -1,6 +1,6 @@
-//! Finds jobs for a worker. A take is a worker's request to lease jobs. It gets candidate rows (a row holds one group's
-//! jobs) from the owners, the nodes that replicate them. It starts a Paxos round only for a row that appears ready, so
-//! an empty poll costs no fsync.
+//! Finds jobs for a worker. A take is a worker's request to lease jobs. It gets candidate rows (a
+//! row holds one group's jobs) from the owners, the nodes that replicate them. It starts a Paxos
+//! round only for a row that appears ready, so an empty poll costs no fsync.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -34,12 +34,13 @@ use ringfort_runtime::worker;
 
 pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
-/// How long a take keeps searching while it loses every candidate job to another worker or to its TTL.
+/// How long a take keeps searching while it loses every candidate job to another worker or to its
+/// TTL.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the search for a worker's next job may delay its report.
 const NEXT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// One search in this many ignores the preferred owner, which a stale local replica may have named. It is prime, so
-/// that those searches begin at each owner in turn.
+/// One search in this many ignores the preferred owner, which a stale local replica may have named.
+/// It is prime, so that those searches begin at each owner in turn.
 const ROUND_ROBIN_EVERY: u64 = 17;
 
 pub struct TakeOptions {
@@ -99,8 +100,8 @@ impl Drop for WaitingGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. A long poll without a group gets none if other takes are already waiting, and
-    /// queues up after them in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. A long poll without a group gets none if other takes are
+    /// already waiting, and queues up after them in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -150,8 +151,9 @@ impl Queues {
         }
     }
 
-    /// Applies a report, and then tries once to lease another job. `None` does not mean that the queue is empty:
-    /// the worker goes on with [`Self::take`], which also shows any lasting failure.
+    /// Applies a report, and then tries once to lease another job. `None` does not mean that the
+    /// queue is empty: the worker goes on with [`Self::take`], which also shows any lasting
+    /// failure.
     pub async fn report_and_take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -211,13 +213,14 @@ impl Queues {
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
-        // An offer reserves its job. If the report were then refused, no worker would see that job for a second.
+        // An offer reserves its job. If the report were then refused, no worker would see that job
+        // for a second.
         if self.appears_stale(queue, receipt).await? {
             return Ok(None);
         }
 
-        // Groups take turns, so the same group goes on only if no other is ready. A lagging replica may still offer
-        // the finished job's own row.
+        // Groups take turns, so the same group goes on only if no other is ready. A lagging replica
+        // may still offer the finished job's own row.
         for _ in 0..2 {
             match self
                 .candidates(queue, 1, true, &mut Vec::new())
@@ -232,7 +235,8 @@ impl Queues {
         Ok(None)
     }
 
-    /// Whether the receipt's job has been taken again, according to the local replica if there is one.
+    /// Whether the receipt's job has been taken again, according to the local replica if there is
+    /// one.
     async fn appears_stale(
         &self,
         queue: &Queue,
@@ -254,8 +258,8 @@ impl Queues {
             .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
     }
 
-    /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because the Paxos round checks
-    /// again and updates the replica.
+    /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because
+    /// the Paxos round checks again and updates the replica.
     async fn appears_ready(&self, queue: &Queue, group: &str) -> Result<bool, NodeError> {
         let key = queue.key(group)?;
         let local = match self.store.read(&key) {
@@ -270,8 +274,9 @@ impl Queues {
                 .is_zero())
     }
 
-    /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts a write that leases
-    /// a job, because that job would stay leased to nobody until the lease expires.
+    /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts
+    /// a write that leases a job, because that job would stay leased to nobody until the lease
+    /// expires.
     pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,
@@ -303,7 +308,8 @@ impl Queues {
         }
     }
 
-    /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand out.
+    /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand
+    /// out.
     fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
         let head = value
             .and_then(|it| it.live(0))
@@ -393,8 +399,8 @@ impl Queues {
         });
     }
 
-    /// Collects the keys of rows that appear ready from the owners that are not yet in `responded`. The result is empty
-    /// only if a read quorum of every partition has responded.
+    /// Collects the keys of rows that appear ready from the owners that are not yet in `responded`.
+    /// The result is empty only if a read quorum of every partition has responded.
     async fn candidates(
         self: &Arc<Self>,
         queue: &Queue,
@@ -442,8 +448,9 @@ impl Queues {
                 .await
             {
                 keys.extend(offer.own);
-                // The replica of the first owner, which normally offers the row, can briefly lag a put. A long poll can
-                // wait for it to catch up; an immediate take uses the other replicas' offers.
+                // The replica of the first owner, which normally offers the row, can briefly lag a
+                // put. A long poll can wait for it to catch up; an immediate take uses the other
+                // replicas' offers.
                 others.extend(offer.others.into_iter().filter(|(_, since)| {
                     !is_long_poll || due::should_handle(*since, now_ms, false)
                 }));
@@ -486,7 +493,8 @@ impl Queues {
         self.leased_jobs(queue, options, proposed, keys, replies)
     }
 
-    /// Converts the replies of takes from these rows into jobs for the worker. No lease began before `proposed`.
+    /// Converts the replies of takes from these rows into jobs for the worker. No lease began
+    /// before `proposed`.
     fn leased_jobs(
         self: &Arc<Self>,
         queue: &Queue,
@@ -557,8 +565,8 @@ impl Queues {
         }
     }
 
-    /// Unblocks the group of a job whose TTL passed during a slow take. The retry delay covers the clock skew, so that
-    /// every node then sees the job as expired.
+    /// Unblocks the group of a job whose TTL passed during a slow take. The retry delay covers the
+    /// clock skew, so that every node then sees the job as expired.
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,

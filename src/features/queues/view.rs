@@ -31,7 +31,8 @@ pub struct JobView {
     /// Identifies this take in the worker's reports. Present only in the response to a take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
-    /// The worker must start the job within this time after sending the take. Later, the TTL or lease may have expired.
+    /// The worker must start the job within this time after sending the take. Later, the TTL or
+    /// lease may have expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_within_ms: Option<u64>,
     /// The number of this try. In a list, the number of tries that the job has used.

@@ -1,5 +1,5 @@
-//! What a node knows of the programs that hold ids. Only the control leader receives their heartbeats, so the node
-//! caches its list. Lookups and refused takes then cost the leader nothing.
+//! What a node knows of the programs that hold ids. Only the control leader receives their
+//! heartbeats, so the node caches its list. Lookups and refused takes then cost the leader nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,8 +63,8 @@ impl Heard {
         })
     }
 
-    /// The first program in the id's rendezvous order other than its holder. The order uses names, so a restart keeps
-    /// it.
+    /// The first program in the id's rendezvous order other than its holder. The order uses names,
+    /// so a restart keeps it.
     pub(super) fn next(
         &self,
         lives: &Lives,
@@ -94,7 +94,8 @@ impl Heard {
     }
 }
 
-/// Whether this copy of the control state can tell if a row's holder is still running. It may lack the enrolment.
+/// Whether this copy of the control state can tell if a row's holder is still running. It may lack
+/// the enrolment.
 pub(super) fn is_known(lives: &Lives, life: &str) -> bool {
     lives.get(life).is_some()
         || Life::parse("holder", life).is_ok_and(|life| lives.is_retired(&life))
@@ -132,8 +133,8 @@ impl Programs {
         Arc::clone(&heard.0)
     }
 
-    /// Refuses a `Life` that no heartbeat has issued. An enrolment counts as a heartbeat, so a caller that may send
-    /// none could otherwise fill the list of programs.
+    /// Refuses a `Life` that no heartbeat has issued. An enrolment counts as a heartbeat, so a
+    /// caller that may send none could otherwise fill the list of programs.
     pub(super) async fn check_is_known(&self, life: &Life, text: &str) -> Result<(), NodeError> {
         if is_known(&self.control.state().tasks.lives, text) {
             return Ok(());
@@ -177,7 +178,8 @@ impl Programs {
         Ok(())
     }
 
-    /// How long the holder of a row has been silent. `None` if its `Life` is over, or this challenge ends it.
+    /// How long the holder of a row has been silent. `None` if its `Life` is over, or this
+    /// challenge ends it.
     pub(super) async fn challenge(&self, holder: &str) -> Result<Option<u64>, NodeError> {
         if !is_known(&self.control.state().tasks.lives, holder) {
             self.control.group.catch_up().await?;

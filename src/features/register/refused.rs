@@ -1,6 +1,7 @@
 //! Keeps the states that a register has refused, and lets a person restore or discard them.
 //!
-//! Their key is `HASH/FENCE-DIGEST`: the id may be as long as a key, and a repeated save adds no second copy.
+//! Their key is `HASH/FENCE-DIGEST`: the id may be as long as a key, and a repeated save adds no
+//! second copy.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -166,7 +167,8 @@ impl Registers {
             .map(|()| name)
     }
 
-    /// A page of the refused states of one id by rising fence, or of all ids; and where the next page begins.
+    /// A page of the refused states of one id by rising fence, or of all ids; and where the next
+    /// page begins.
     pub async fn refused(
         &self,
         name: &str,
@@ -252,8 +254,9 @@ impl Registers {
         Ok((RefusedView::of(kept, refused), state))
     }
 
-    /// Makes a refused state the current one, and keeps the one that it replaces. It frees the id, because the holder's
-    /// next save would undo it. Fails with [`Refusal::ConditionFailed`] if the row does not match `if_match`.
+    /// Makes a refused state the current one, and keeps the one that it replaces. It frees the id,
+    /// because the holder's next save would undo it. Fails with [`Refusal::ConditionFailed`] if the
+    /// row does not match `if_match`.
     pub async fn restore(
         &self,
         caller: &Caller,

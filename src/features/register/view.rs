@@ -42,7 +42,8 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// Set only for a holder. Anyone who knows a life can send its heartbeats, and the next in line may be any program.
+    /// Set only for a holder. Anyone who knows a life can send its heartbeats, and the next in line
+    /// may be any program.
     pub life: Option<String>,
     pub url: Option<String>,
     /// Null if the leader has had no recent heartbeat from it.

@@ -1,5 +1,5 @@
-//! The balance of a sink: for each hour, what a read quorum holds of its entries and of their progress. It needs no entry's
-//! body, so it reaches back further than `keep`.
+//! The balance of a sink: for each hour, what a read quorum holds of its entries and of their
+//! progress. It needs no entry's body, so it reaches back further than `keep`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,7 +26,8 @@ const HOURS_MAX: u64 = 92 * 24;
 const IDS_MAX: usize = 100_000;
 
 impl SinkService {
-    /// The hours between two times, in steps. A range that is too long is first cut to the cluster's lifetime.
+    /// The hours between two times, in steps. A range that is too long is first cut to the
+    /// cluster's lifetime.
     pub(super) fn days(
         &self,
         from_ms: u64,
@@ -142,7 +143,8 @@ impl SinkService {
         let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
         for day in self.days(from_ms, to_ms)? {
             for Fed { id: feed, log, .. } in feeds.iter().cloned() {
-                // Read the entries first, because an entry is removed only after its progress is saved.
+                // Read the entries first, because an entry is removed only after its progress is
+                // saved.
                 let held = self.held_by_quorum(log, &day).await?;
                 let mut progress = self.progress_of(None, log, &day).await?;
                 for segment in held.keys() {

@@ -1,5 +1,6 @@
-//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live member walks the
-//! bucket by quorum, and records each page in the control state so that another member can continue.
+//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live
+//! member walks the bucket by quorum, and records each page in the control state so that another
+//! member can continue.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -101,7 +102,8 @@ impl SinkService {
             .map(|known| (known.id, known.definition.kind))?;
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
         self.keys.check_log_room(log)?;
-        // Settling a strong key stores it again on every owner, and votes may use the disk's reserve.
+        // Settling a strong key stores it again on every owner, and votes may use the disk's
+        // reserve.
         if kind.is_strong()
             && self
                 .members_up()
@@ -130,7 +132,8 @@ impl SinkService {
             to = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
             to.is_none()
         };
-        // A strong write from before the sink has no outbox entry, so it must not take effect after the copy.
+        // A strong write from before the sink has no outbox entry, so it must not take effect after
+        // the copy.
         self.keys
             .visit_settled_objects(
                 id,

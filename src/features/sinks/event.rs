@@ -50,7 +50,8 @@ pub(super) struct Event<'e> {
     data_base64: Option<String>,
 }
 
-/// Sorts as an `lww` bucket does, in any collation: all parts have a fixed width and there is no punctuation.
+/// Sorts as an `lww` bucket does, in any collation: all parts have a fixed width and there is no
+/// punctuation.
 fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     format!(
         "{:016x}{:016x}{:016x}{counter:016x}",
@@ -116,7 +117,8 @@ impl<'e> Event<'e> {
     }
 }
 
-/// The versions of a key stay ahead after one write under a clock that was ahead. Its events must not be dated by them.
+/// The versions of a key stay ahead after one write under a clock that was ahead. Its events must
+/// not be dated by them.
 fn written_ms(change: &Change) -> u64 {
     let stamp_ms = change.version.at_ms();
     let is_ahead =

@@ -287,8 +287,8 @@ impl Subsystem for SinkService {
         ]
     }
 
-    /// Each node raises alarms for the partitions that it leads. A paused sink raises them too, because its log still
-    /// fills.
+    /// Each node raises alarms for the partitions that it leads. A paused sink raises them too,
+    /// because its log still fills.
     fn findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let status = self.status.lock().clone();

@@ -1,5 +1,5 @@
-//! Lists parked and waiting entries, and applies an operator's orders to entries. An order is written into the progress
-//! of their segments, so it survives a change of sender.
+//! Lists parked and waiting entries, and applies an operator's orders to entries. An order is
+//! written into the progress of their segments, so it survives a change of sender.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -280,7 +280,8 @@ impl SinkService {
         affected
     }
 
-    /// Those of these entries that the log holds. An outcome for an invented id would show in the balance.
+    /// Those of these entries that the log holds. An outcome for an invented id would show in the
+    /// balance.
     async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
         let mut found = Tally::default();
         for number in numbers.iter().collect::<Vec<_>>() {

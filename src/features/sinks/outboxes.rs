@@ -1,5 +1,6 @@
-//! Finds the outboxes of strong keys that their writers have not emptied, and logs them. An owner reads the whole bucket
-//! once after its start. From then on it looks at each key a moment after it has changed.
+//! Finds the outboxes of strong keys that their writers have not emptied, and logs them. An owner
+//! reads the whole bucket once after its start. From then on it looks at each key a moment after it
+//! has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -55,7 +56,8 @@ struct Followed {
     unscanned: Partitions,
     /// The store's count of repairs when the last scan began.
     repairs: u64,
-    /// Keys that may have an outbox, each with its oldest version at the last look, and since when that is so.
+    /// Keys that may have an outbox, each with its oldest version at the last look, and since when
+    /// that is so.
     suspects: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
 
@@ -108,7 +110,8 @@ impl Outboxes {
         }
     }
 
-    /// Apart from [`Self::keep_looking`], which must not miss changes while this waits for a majority.
+    /// Apart from [`Self::keep_looking`], which must not miss changes while this waits for a
+    /// majority.
     pub(super) async fn keep_finishing(&self) {
         let finish = |key: IndexKey| async move {
             let versions = self.keys.strong().outbox(&key).await?;

@@ -1,5 +1,5 @@
-//! Serves pull consumers. Any node collects a batch from the nodes that lead the partitions, and each of those leases
-//! its part in memory. A batch's name lists these leases.
+//! Serves pull consumers. Any node collects a batch from the nodes that lead the partitions, and
+//! each of those leases its part in memory. A batch's name lists these leases.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -173,7 +173,8 @@ impl SinkService {
         })
     }
 
-    /// Confirms a batch durably, and parks the refused events in it. After an error some events may be delivered again.
+    /// Confirms a batch durably, and parks the refused events in it. After an error some events may
+    /// be delivered again.
     pub async fn done(
         &self,
         name: &str,
@@ -276,8 +277,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Takes the changes of these keys, each with its bucket, out of a batch. They are delivered again a few seconds
-    /// later. After an error the batch must not be confirmed.
+    /// Takes the changes of these keys, each with its bucket, out of a batch. They are delivered
+    /// again a few seconds later. After an error the batch must not be confirmed.
     pub(crate) async fn withhold(
         &self,
         name: &str,
@@ -505,8 +506,8 @@ impl SinkService {
         }
     }
 
-    /// The keys with an entry on this node that the second site has not received. `None` if they are too many or not
-    /// known yet. Blocks.
+    /// The keys with an entry on this node that the second site has not received. `None` if they
+    /// are too many or not known yet. Blocks.
     pub(crate) fn waiting_keys(
         &self,
         bucket: &str,

@@ -1,5 +1,5 @@
-//! Posts the entries of the partitions that this node leads to a sink's URL, signed as Standard Webhooks, or passes them
-//! to the app.
+//! Posts the entries of the partitions that this node leads to a sink's URL, signed as Standard
+//! Webhooks, or passes them to the app.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +33,15 @@ use ringfort_proto::log::sink::{self, Sink};
 use ringfort_runtime::outcomes;
 use ringfort_runtime::worker;
 
-/// The pause after a batch that was not full, so that a busy bucket does not cause a request for each write.
+/// The pause after a batch that was not full, so that a busy bucket does not cause a request for
+/// each write.
 const LINGER: Duration = Duration::from_millis(25);
 /// A sender also polls, because orders and takeovers do not wake it.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A sender saves after so many entries, however fast it is. That bounds the repeats after a crash.
 const UNSAVED_MAX: usize = 1000;
-/// Limits the receiver's response. It leaves room for a long reason for each event, or an echo of the batch.
+/// Limits the receiver's response. It leaves room for a long reason for each event, or an echo of
+/// the batch.
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 struct Event {
@@ -194,7 +196,8 @@ struct Sender {
 }
 
 impl SinkService {
-    /// Runs one sender for each push sink. A change of its target starts it again, without the pause of earlier failures.
+    /// Runs one sender for each push sink. A change of its target starts it again, without the
+    /// pause of earlier failures.
     pub(super) async fn keep_pushing(self: &Arc<Self>) {
         let mut senders = BTreeMap::<String, Running>::new();
         let mut moved = self.control.watch_index();
@@ -212,7 +215,8 @@ impl SinkService {
                     ))
                 });
             let mut wanted: BTreeMap<String, Target> = wanted.collect();
-            // On a restored copy the changes wait in their log. The app's consumers may call a server too.
+            // On a restored copy the changes wait in their log. The app's consumers may call a
+            // server too.
             if state.is_restored_copy() {
                 wanted.clear();
             }

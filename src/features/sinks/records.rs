@@ -1,5 +1,5 @@
-//! Gives the entries of `map` buckets their values. Concurrent writes merge into a record that none of them has made, so an
-//! event carries the record as it is at delivery.
+//! Gives the entries of `map` buckets their values. Concurrent writes merge into a record that none
+//! of them has made, so an event carries the record as it is at delivery.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -39,8 +39,8 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads twice. The first read puts these writes on a quorum. If two sinks read for concurrent writes, the later of
-    /// their second reads then sees both.
+    /// Reads twice. The first read puts these writes on a quorum. If two sinks read for concurrent
+    /// writes, the later of their second reads then sees both.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -66,8 +66,8 @@ impl SinkService {
         (key, record)
     }
 
-    /// Leaves out the entries whose records cannot be read now, and all beyond `bytes_max`. They keep waiting. The
-    /// second list has those whose read failed.
+    /// Leaves out the entries whose records cannot be read now, and all beyond `bytes_max`. They
+    /// keep waiting. The second list has those whose read failed.
     pub(super) async fn with_records<T>(
         &self,
         entries: Vec<(T, EntryId, Change)>,

@@ -1,5 +1,5 @@
-//! Logs a delete for each key that a restore in place drops. The copy that follows such a restore has only the values
-//! that exist, so a receiver would keep the others.
+//! Logs a delete for each key that a restore in place drops. The copy that follows such a restore
+//! has only the values that exist, so a receiver would keep the others.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ const PAGE_KEYS: usize = 2000;
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// The deletes of the keys that `bucket` has and `staging` lacks. Empty for a bucket without a sink.
+    /// The deletes of the keys that `bucket` has and `staging` lacks. Empty for a bucket without a
+    /// sink.
     pub async fn find_dropped_keys(
         &self,
         bucket: &str,
@@ -60,7 +61,8 @@ impl SinkService {
                 page.last_key_value()
                     .is_some_and(|(last, _)| key < last.as_slice())
             };
-            // A restored value replaces no sibling at the receiver, so there every old one needs its delete.
+            // A restored value replaces no sibling at the receiver, so there every old one needs
+            // its delete.
             if present.definition.kind != Kind::Siblings {
                 self.keys
                     .visit_objects(staging, range, PAGE_KEYS, strike_off)
@@ -101,7 +103,8 @@ impl SinkService {
     }
 }
 
-/// `None` if the key has no value. The version is just above the dropped one, so that any later write wins over it.
+/// `None` if the key has no value. The version is just above the dropped one, so that any later
+/// write wins over it.
 fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<Change> {
     object.live(logged_ms).next()?;
     let (Stamp(highest), dot) = object.top()?;

@@ -104,8 +104,8 @@ impl Undelivered {
 }
 
 impl SinkService {
-    /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
-    /// An error leaves the walk where it was.
+    /// The next waiting and parked changes; none at the end. Copies are left out, because a
+    /// restored sink makes a new one. An error leaves the walk where it was.
     pub async fn undelivered(
         &self,
         walk: &mut Undelivered,
@@ -188,7 +188,8 @@ impl SinkService {
         Ok(Some(saved))
     }
 
-    /// The next page of versions in outboxes. A snapshot has no list of those keys, so this scans the bucket.
+    /// The next page of versions in outboxes. A snapshot has no list of those keys, so this scans
+    /// the bucket.
     async fn frozen_outboxes(
         &self,
         walk: &mut Undelivered,
@@ -226,7 +227,8 @@ impl SinkService {
         Ok(saved)
     }
 
-    /// A sink comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    /// A sink comes back paused: its secret is missing, and a restored copy must not start to call
+    /// servers by itself.
     pub async fn restore(
         &self,
         caller: &Caller,

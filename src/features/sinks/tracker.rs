@@ -1,4 +1,5 @@
-//! Keeps this node's backlog in step with its disk and the cluster, saves progress, and removes the entries that are done.
+//! Keeps this node's backlog in step with its disk and the cluster, saves progress, and removes the
+//! entries that are done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -88,7 +89,8 @@ impl SinkService {
         self.is_loaded.store(true, Ordering::Release);
     }
 
-    /// Finds the entries that were skipped as damaged. `seen` is the store's count of repairs before the last scan.
+    /// Finds the entries that were skipped as damaged. `seen` is the store's count of repairs
+    /// before the last scan.
     async fn rescan_after_repairs(self: &Arc<Self>, mut seen: u64) {
         loop {
             sleep(RESCAN_AFTER).await;
@@ -147,7 +149,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
+    /// Tells the backlog which partitions this node leads: those of which it is the first live
+    /// owner.
     fn arrange(&self, started: SteadyTime) {
         let view = self.control.view();
         let up = self.members_up();
@@ -159,7 +162,8 @@ impl SinkService {
             let Some(known) = view.bucket(log.id) else {
                 continue;
             };
-            // A new log has had no other sender. But a node that has just started does not know yet which nodes are up.
+            // A new log has had no other sender. But a node that has just started does not know yet
+            // which nodes are up.
             let from = if backlog.knows(log.id) { now } else { started }
                 + Duration::from_millis(TAKEOVER_MS);
             for (partition, assignment) in view.state.layout.assignments() {
@@ -227,7 +231,8 @@ impl SinkService {
         self.settings.borrow().log_bytes_max.unwrap_or_else(of_disk)
     }
 
-    /// At the limit, only the logs with more than an even share refuse writes: one dead receiver must not stop all buckets.
+    /// At the limit, only the logs with more than an even share refuse writes: one dead receiver
+    /// must not stop all buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let max = self.bytes_max();
         let bytes = self.backlog().bytes().clone();
@@ -327,7 +332,8 @@ impl SinkService {
     async fn keep_saved(&self) {
         loop {
             self.read_new().await;
-            // Each save writes to all partitions that had changes, and a busy sender has just made one.
+            // Each save writes to all partitions that had changes, and a busy sender has just made
+            // one.
             if SteadyTime::now() >= *self.saving.lock().await + SAVE_EVERY {
                 self.save().await;
             }

@@ -1,5 +1,5 @@
-//! Reads which events a receiver refuses in a 2xx answer. Most receivers send nothing or some `OK`. But an answer that may name
-//! refused events and cannot be read confirms nothing.
+//! Reads which events a receiver refuses in a 2xx answer. Most receivers send nothing or some `OK`.
+//! But an answer that may name refused events and cannot be read confirms nothing.
 
 use std::collections::BTreeMap;
 

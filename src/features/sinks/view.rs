@@ -36,9 +36,11 @@ pub struct SinkView {
     /// What the logs of all sinks take on the machine that has the least room left, and its limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// Hours until that log is full, if nothing is delivered. Null while no change has waited for ten seconds.
+    /// Hours until that log is full, if nothing is delivered. Null while no change has waited for
+    /// ten seconds.
     pub hours_left: Option<u64>,
-    /// Machines that did not answer, or disagree about which are up. A part of the backlog may then be missing.
+    /// Machines that did not answer, or disagree about which are up. A part of the backlog may then
+    /// be missing.
     pub silent: Vec<String>,
 }
 
@@ -90,8 +92,8 @@ pub struct HourView {
     pub waiting: u64,
     pub parked: u64,
     pub dropped: u64,
-    /// A checksum of the delivered ids, as the guide to sinks defines it. It is text because it may exceed
-    /// 2^53.
+    /// A checksum of the delivered ids, as the guide to sinks defines it. It is text because it may
+    /// exceed 2^53.
     pub sum: String,
 }
 

@@ -1,4 +1,5 @@
-//! Compares the linked buckets of both sites page by page. A page is transferred only if its checksums differ.
+//! Compares the linked buckets of both sites page by page. A page is transferred only if its
+//! checksums differ.
 
 use std::sync::Arc;
 
@@ -52,7 +53,8 @@ fn view(compared: Compared) -> BucketComparison {
 }
 
 impl SiteService {
-    /// Reads all keys of the linked buckets on both sites. Changes that are under way show as differences.
+    /// Reads all keys of the linked buckets on both sites. Changes that are under way show as
+    /// differences.
     pub async fn compare(&self, caller: &Caller) -> Result<Comparison, NodeError> {
         let _place = self.permits.long_job()?;
         self.control.catch_up_if_possible().await;

@@ -1,5 +1,5 @@
-//! On the calling site, the first fit member drives the link. It sends, receives, reports and compares, each on its own
-//! connection. Two drivers at a time do no harm, so there is no election.
+//! On the calling site, the first fit member drives the link. It sends, receives, reports and
+//! compares, each on its own connection. Two drivers at a time do no harm, so there is no election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,7 +148,8 @@ impl SiteService {
         }
     }
 
-    /// Stores how far the other site's time is ahead, so that it still applies while the link is down.
+    /// Stores how far the other site's time is ahead, so that it still applies while the link is
+    /// down.
     async fn follow_clock(&self, sent_ms: u64, back_ms: u64, theirs_ms: u64) {
         let state = self.control.state();
         let known_ms = state.sections.site.clock_offset_ms;

@@ -1,6 +1,6 @@
-//! One direction of the link, driven by the calling site: one batch at a time, each in one or more parcels. Batches
-//! shrink on a slow connection. Keys that cannot be transferred are withheld from their batch, so that the rest can be
-//! confirmed.
+//! One direction of the link, driven by the calling site: one batch at a time, each in one or more
+//! parcels. Batches shrink on a slow connection. Keys that cannot be transferred are withheld from
+//! their batch, so that the rest can be confirmed.
 
 use std::time::{Duration, Instant};
 
@@ -268,8 +268,8 @@ impl<'s> Flow<'s> {
         let began = time::mono();
         let reply = self.line.call(call).await;
         match &reply {
-            // The lost response had the batch, which is still leased. So an empty retry does not show that this size
-            // works.
+            // The lost response had the batch, which is still leased. So an empty retry does not
+            // show that this size works.
             Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
                 self.done = None;
                 self.pace.failed(
@@ -286,7 +286,8 @@ impl<'s> Flow<'s> {
                 rest,
             }) => {
                 self.done = None;
-                // Several entries may name one key, so a batch counts as full whenever there is one.
+                // Several entries may name one key, so a batch counts as full whenever there is
+                // one.
                 let entries = if batch.is_some() {
                     entries_max
                 } else {
@@ -317,7 +318,8 @@ impl<'s> Flow<'s> {
         self.lease = (began.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
-    /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows without a pause.
+    /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows
+    /// without a pause.
     fn end_batch(&mut self, stuck: Stuck, keys: usize) -> Result<(), NodeError> {
         let Some(error) = stuck.error else {
             return Ok(());

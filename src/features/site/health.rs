@@ -1,4 +1,5 @@
-//! The health of the link: the status that nodes share, and its view, alarms, metrics and part of a bundle.
+//! The health of the link: the status that nodes share, and its view, alarms, metrics and part of a
+//! bundle.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

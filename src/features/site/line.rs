@@ -30,7 +30,8 @@ const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Limits a text from the other site.
 pub(super) const TEXT_CHARS_MAX: usize = 600;
-/// Every certificate that a cluster issues to its machines has this name, so verification also works through a NAT.
+/// Every certificate that a cluster issues to its machines has this name, so verification also
+/// works through a NAT.
 const OWN_NAME: &str = "localhost";
 
 pub(super) struct Line<'s> {
@@ -119,7 +120,8 @@ impl<'s> Line<'s> {
         }
     }
 
-    /// Whether the last call may have failed for its size: it got no answer, or one that proxies give to large and slow calls.
+    /// Whether the last call may have failed for its size: it got no answer, or one that proxies
+    /// give to large and slow calls.
     pub(super) fn may_be_too_large(&self) -> bool {
         self.refused
             .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
@@ -225,7 +227,8 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
         Ok(frame.body)
     }
 
-    /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
+    /// Over the open connection, or else to the next address. None if `may_call` does not allow
+    /// that one.
     async fn post(
         &mut self,
         body: Bytes,

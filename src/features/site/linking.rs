@@ -61,8 +61,8 @@ fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> 
 }
 
 impl SiteService {
-    /// Creates the command line for the other cluster. On a linked site it adds buckets, or replaces the addresses and
-    /// the secret.
+    /// Creates the command line for the other cluster. On a linked site it adds buckets, or
+    /// replaces the addresses and the secret.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -131,7 +131,8 @@ impl SiteService {
         })
     }
 
-    /// Links this cluster to the one that made the invite. If it fails halfway, the same request finishes it.
+    /// Links this cluster to the one that made the invite. If it fails halfway, the same request
+    /// finishes it.
     pub async fn link(&self, caller: &Caller, asked: LinkRequest) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         let damaged = || {
@@ -285,7 +286,8 @@ impl SiteService {
         Ok(contents)
     }
 
-    /// The connection that the other site accepts, its terms as this site sees them, and its buckets.
+    /// The connection that the other site accepts, its terms as this site sees them, and its
+    /// buckets.
     async fn fetch_offer<'s>(
         &self,
         invited: Line<'s>,
@@ -328,8 +330,8 @@ impl SiteService {
         Ok(all)
     }
 
-    /// Removes the link and an open invite from this site. The buckets stay. Fails with 409 while changes wait, unless
-    /// `accept_loss` is set.
+    /// Removes the link and an open invite from this site. The buckets stay. Fails with 409 while
+    /// changes wait, unless `accept_loss` is set.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         // The command itself refuses where there is nothing to remove.

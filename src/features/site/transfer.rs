@@ -1,4 +1,5 @@
-//! Reads the objects that go to the other site, and merges those that come from it. A key that fails holds up no other.
+//! Reads the objects that go to the other site, and merges those that come from it. A key that
+//! fails holds up no other.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,7 +30,8 @@ const AT_ONCE: usize = 32;
 const POLL: Duration = Duration::from_millis(200);
 /// How long [`SiteService::next_batch`] waits for a change.
 const WAIT: Duration = Duration::from_secs(3);
-/// [`SiteService::pack`] begins no further read after this time, so that its caller does not give up.
+/// [`SiteService::pack`] begins no further read after this time, so that its caller does not give
+/// up.
 const PACK_WITHIN: Duration = Duration::from_secs(5);
 
 /// Leased entries of the log.
@@ -250,7 +252,8 @@ impl SiteService {
                 Err(error) => unpacked.stuck.add([wanted], error),
             }
         }
-        // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing new to log.
+        // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing
+        // new to log.
         let logged = self
             .log_all(
                 view,
@@ -269,7 +272,8 @@ impl SiteService {
                 Err(error) => unpacked.stuck.add([wanted], error),
             }
         }
-        // Records of a map are logged after the merge, because a sink reads them when it delivers. Each try logs them.
+        // Records of a map are logged after the merge, because a sink reads them when it delivers.
+        // Each try logs them.
         unpacked.merged = self
             .log_all(
                 view,
@@ -307,7 +311,8 @@ impl SiteService {
             .map(|floor| Foreign { key, object, floor }))
     }
 
-    /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has failed.
+    /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has
+    /// failed.
     async fn log_all(
         &self,
         view: &View,

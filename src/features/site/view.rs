@@ -92,7 +92,8 @@ pub struct LinkView {
     pub outgoing: Option<Backlog>,
     /// As the other site last reported it. Null if this site only sends, or has had no report.
     pub incoming: Option<Backlog>,
-    /// Parked changes of the link's sink. It stays 0, because the other site rejects no single change.
+    /// Parked changes of the link's sink. It stays 0, because the other site rejects no single
+    /// change.
     pub parked: u64,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,

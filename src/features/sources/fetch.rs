@@ -143,7 +143,8 @@ pub(super) async fn fetch(
     Ok(facts?.map(|facts| (file, facts)))
 }
 
-/// The server's answer, after its redirects. The secret goes only to the source's own scheme, host and port.
+/// The server's answer, after its redirects. The secret goes only to the source's own scheme, host
+/// and port.
 async fn request(
     source: &Source,
     etag: Option<&str>,
@@ -157,7 +158,8 @@ async fn request(
         if !call::is_redirect(&response) {
             return Ok(response);
         }
-        // The message quotes only the host of `Location`, because its path or query may be a secret.
+        // The message quotes only the host of `Location`, because its path or query may be a
+        // secret.
         let refused = |why: &str| {
             Failure::new(
                 Trouble::Denied,

@@ -1,5 +1,5 @@
-//! Finds and removes the keys of a bucket that its file lacks. Both walk the bucket by quorum, and neither keeps more than
-//! a page of keys in memory.
+//! Finds and removes the keys of a bucket that its file lacks. Both walk the bucket by quorum, and
+//! neither keeps more than a page of keys in memory.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! One try of a source: fetch the file, compare it with the bucket, store its rows, remove what vanished, and report.
+//! One try of a source: fetch the file, compare it with the bucket, store its rows, remove what
+//! vanished, and report.
 
 use std::fs::File;
 use std::path::Path;
@@ -109,8 +110,8 @@ impl Sources {
         let began = time::mono();
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
-        // Do not skip an unchanged file if rows may have expired, or on a manual run, which is meant to repair the
-        // bucket.
+        // Do not skip an unchanged file if rows may have expired, or on a manual run, which is
+        // meant to repair the bucket.
         let may_skip = |bucket: &&Bucket| {
             bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand)
         };
@@ -163,7 +164,8 @@ impl Sources {
             (run.trouble, run.detail) = (Some(trouble), detail);
             wait = retry_after;
         }
-        // The try stays open meanwhile, so no machine begins another. A longer wait also ends the run.
+        // The try stays open meanwhile, so no machine begins another. A longer wait also ends the
+        // run.
         tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
@@ -248,7 +250,8 @@ impl Attempt<'_> {
         let definition = &self.source.definition;
         let hash = facts.hash();
         let mut shape = shape(definition, &facts.head)?;
-        // Many servers declare Latin-1 for every file, so use their charset only for a file that is not UTF-8.
+        // Many servers declare Latin-1 for every file, so use their charset only for a file that is
+        // not UTF-8.
         if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
             shape.encoding = facts.charset;
         }
@@ -264,7 +267,8 @@ impl Attempt<'_> {
         } else {
             Default::default()
         };
-        // Any other file ends an approval, so that a file which comes back by accident is checked again.
+        // Any other file ends an approval, so that a file which comes back by accident is checked
+        // again.
         self.memory.approved.take_if(|approved| *approved != hash);
         let is_approved = self.memory.approved.is_some();
         let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
@@ -343,7 +347,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Whether the file would take a column out of the stored rows. If so, the run names the changed columns.
+    /// Whether the file would take a column out of the stored rows. If so, the run names the
+    /// changed columns.
     async fn lacks_a_column(
         &mut self,
         file: &SurveyedFile,

@@ -1,5 +1,6 @@
-//! The driver of the scheduler. A node has two: one for the cluster's tasks, which works while the node leads the control group,
-//! and one for the tasks that run on each node, which commits to a file and so needs no other node.
+//! The driver of the scheduler. A node has two: one for the cluster's tasks, which works while the
+//! node leads the control group, and one for the tasks that run on each node, which commits to a
+//! file and so needs no other node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -164,8 +165,8 @@ impl Dispatcher {
         ))
     }
 
-    /// Commits what is due. A command that fails is due again at the next poll. The ticks of a held task stay due, as
-    /// while the cluster is down.
+    /// Commits what is due. A command that fails is due again at the next poll. The ticks of a held
+    /// task stay due, as while the cluster is down.
     pub(super) async fn poll(&self, wall_ms: u64, is_held: impl Fn(&str) -> bool) {
         if self.tasks().is_used() {
             let mut commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();

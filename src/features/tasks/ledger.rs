@@ -108,7 +108,8 @@ impl TaskService {
             Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
-                // Without the note: logs leave the site in bundles, and a program may answer anything.
+                // Without the note: logs leave the site in bundles, and a program may answer
+                // anything.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.end.outcome.name();
                 tracing::warn!(
@@ -128,8 +129,8 @@ impl TaskService {
         Ok(())
     }
 
-    /// A page of a task's ledger. If the bucket cannot be read, the first page is marked incomplete and a later one
-    /// fails.
+    /// A page of a task's ledger. If the bucket cannot be read, the first page is marked incomplete
+    /// and a later one fails.
     pub async fn runs(
         &self,
         name: &str,
@@ -139,8 +140,8 @@ impl TaskService {
     ) -> Result<RunsView, NodeError> {
         // Read the state first, because a row leaves it only after it is in the bucket.
         let task = self.known(name).await?;
-        // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
-        // the latest runs until that date.
+        // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future
+        // come last, or they would hide the latest runs until that date.
         let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
         let ranges = match (task.definition.on, before) {
             (On::One, _) => vec![""..before.unwrap_or(END)],

@@ -1,5 +1,5 @@
-//! The background work for tasks: a node polls its schedulers, and takes and calls the tasks that have a `call`. A cluster
-//! without tasks and programs sets no timer and sends no message for it.
+//! The background work for tasks: a node polls its schedulers, and takes and calls the tasks that
+//! have a `call`. A cluster without tasks and programs sets no timer and sends no message for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +61,8 @@ impl TaskService {
         }
     }
 
-    /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is cut off is made again elsewhere.
+    /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is
+    /// cut off is made again elsewhere.
     pub async fn finish_calls(&self) {
         self.waiters.close();
         let _cut_off = timeout(TASK_STOP_WAIT, self.calls.write()).await;
@@ -145,7 +146,8 @@ impl TaskService {
                 outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
                 () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
-            // After a failure this node backs off, so that the next try goes to another machine's program.
+            // After a failure this node backs off, so that the next try goes to another machine's
+            // program.
             pause = match outcome {
                 None | Some(Outcome::Ok) => Duration::ZERO,
                 Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
@@ -170,7 +172,8 @@ impl TaskService {
         }
     }
 
-    /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts if nobody took over.
+    /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts
+    /// if nobody took over.
     async fn keep_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(BEAT).await;

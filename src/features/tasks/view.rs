@@ -59,7 +59,8 @@ pub struct RunView {
     #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
     pub outcome: Option<String>,
     pub note: String,
-    /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the scope `data`.
+    /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the
+    /// scope `data`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Drives the [`Tracker`] of one watched bucket: it polls the owners, reads the reported keys and passes the events on.
+//! Drives the [`Tracker`] of one watched bucket: it polls the owners, reads the reported keys and
+//! passes the events on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

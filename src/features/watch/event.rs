@@ -8,7 +8,8 @@ use serde_json::value::RawValue;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 
-/// A larger value is left out of its event, or a few of them would push all other events out of memory.
+/// A larger value is left out of its event, or a few of them would push all other events out of
+/// memory.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The state of a key after one change or several.
@@ -103,7 +104,8 @@ impl Change {
             .chain(&self.siblings)
     }
 
-    /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8, else `value_b64`.
+    /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8,
+    /// else `value_b64`.
     pub fn json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut json = ChangeEvent {

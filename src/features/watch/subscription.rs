@@ -1,5 +1,5 @@
-//! One client's stream of the changes under a prefix. It follows the bucket's name: after a removal or a restore it goes on
-//! with a reset.
+//! One client's stream of the changes under a prefix. It follows the bucket's name: after a removal
+//! or a restore it goes on with a reset.
 
 use std::fmt;
 use std::sync::Arc;
@@ -70,8 +70,8 @@ impl Watches {
         subscription.join(bucket).map(|()| subscription)
     }
 
-    /// The first event is a reset, unless the stream can resume after `after`. Fails if the bucket is missing, too many
-    /// are watched, or an update is unfinished.
+    /// The first event is a reset, unless the stream can resume after `after`. Fails if the bucket
+    /// is missing, too many are watched, or an update is unfinished.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -107,7 +107,8 @@ impl Subscription {
 
     /// The id of the last event.
     pub fn id(&self) -> EventId {
-        // An id must not resume a stream of another prefix, whose earlier keys the client has not read.
+        // An id must not resume a stream of another prefix, whose earlier keys the client has not
+        // read.
         let watch = self.joined.as_ref().map_or(0, |(watched, _)| {
             xxh3_64_with_seed(&self.prefix, watched.id)
         });
@@ -157,7 +158,8 @@ impl Subscription {
             if self.watches.stopping.has_begun()
                 || bucket.and_then(|bucket| self.join(bucket)).is_err()
             {
-                // The control state does not signal when the limit on watched buckets clears, so also poll.
+                // The control state does not signal when the limit on watched buckets clears, so
+                // also poll.
                 let _time_to_look =
                     tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
             }

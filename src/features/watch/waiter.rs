@@ -23,8 +23,8 @@ pub struct Waiter {
 }
 
 impl Watches {
-    /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed. Fails like
-    /// [`Self::subscribe`].
+    /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed.
+    /// Fails like [`Self::subscribe`].
     pub async fn waiter(
         self: &Arc<Self>,
         caller: &Caller,
@@ -55,7 +55,8 @@ impl Waiter {
         self.read.has_changed().is_err()
     }
 
-    /// Waits until the key's values differ from `known`, which came from a quorum read, and returns the new ones.
+    /// Waits until the key's values differ from `known`, which came from a quorum read, and returns
+    /// the new ones.
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
         let state = Keys::state_of(known);
         let key = IndexKey::new(self.watched.bucket, &self.key);

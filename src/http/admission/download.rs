@@ -13,8 +13,9 @@ use ringfort_proto::access::credential::Credential;
 #[derive(Clone, Copy)]
 pub struct FileBody;
 
-/// Checks the credential before each piece. The body then fails instead of ending, so no client takes it for complete.
-/// Event streams check for themselves, because they tell the client why they end.
+/// Checks the credential before each piece. The body then fails instead of ending, so no client
+/// takes it for complete. Event streams check for themselves, because they tell the client why they
+/// end.
 pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
         && response

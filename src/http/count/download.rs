@@ -22,7 +22,8 @@ pub(super) struct DownloadTracker {
 }
 
 impl DownloadTracker {
-    /// Wraps the response body, so that the download is counted as complete or unfinished when the body is dropped.
+    /// Wraps the response body, so that the download is counted as complete or unfinished when the
+    /// body is dropped.
     pub(super) fn track(node: &Node, series: Series, took: Duration, response: &mut Response) {
         let length = response
             .headers()

@@ -1,4 +1,5 @@
-//! Decides which responses are refusals, and counts them for the alarms and for the table of refused requests.
+//! Decides which responses are refusals, and counts them for the alarms and for the table of
+//! refused requests.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -14,7 +15,8 @@ use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_observe::refusals::Last;
 use ringfort_runtime::caller::Caller;
 
-/// Counts `response` if it is an authentication or permission failure, or an unusual error on a device route.
+/// Counts `response` if it is an authentication or permission failure, or an unusual error on a
+/// device route.
 pub(super) fn count(
     node: &Node,
     RequestSummary {
@@ -94,8 +96,8 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies a refusal for the alarm about refused tokens. `device_blocked` is left out, because blocking is
-/// deliberate.
+/// Classifies a refusal for the alarm about refused tokens. `device_blocked` is left out, because
+/// blocking is deliberate.
 fn token_refusal(code: &str, credential: &PresentedCredential) -> Option<TokenRefusal> {
     match (code, credential) {
         ("unauthorized", PresentedCredential::Nothing { .. }) => Some(TokenRefusal::Missing),

@@ -1,5 +1,5 @@
-//! Keeps the listeners of the app's pages on the port in the setting `web_port`. A port that is taken raises an alarm,
-//! and stops nothing else.
+//! Keeps the listeners of the app's pages on the port in the setting `web_port`. A port that is
+//! taken raises an alarm, and stops nothing else.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -176,7 +176,8 @@ impl WebPort {
     }
 }
 
-/// Whether a listener on `wide` also gets the connections for `other`. That for all IPv6 addresses includes IPv4.
+/// Whether a listener on `wide` also gets the connections for `other`. That for all IPv6 addresses
+/// includes IPv4.
 fn covers(wide: IpAddr, other: IpAddr) -> bool {
     wide == other || (wide.is_unspecified() && (wide.is_ipv6() || other.is_ipv4()))
 }

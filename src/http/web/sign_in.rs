@@ -1,12 +1,12 @@
-//! Uses the console's session on the web port. Browsers send a cookie to every port of its host, so no password is typed
-//! where the app's scripts run.
+//! Uses the console's session on the web port. Browsers send a cookie to every port of its host, so
+//! no password is typed where the app's scripts run.
 //!
 //! ```text
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
 //! ```
 //!
-//! The first two steps are pages. A redirect would lack the strict cookie after a link in a mail, and the console's
-//! `form-action` would block it.
+//! The first two steps are pages. A redirect would lack the strict cookie after a link in a mail,
+//! and the console's `form-action` would block it.
 
 use askama::Template;
 use axum::extract::Request;
@@ -233,7 +233,8 @@ pub fn return_url(
         it.listen.address.port()
     })?;
 
-    // A cookie is bound to its scheme and host, so the user signs in again at the console that has those of the pages.
+    // A cookie is bound to its scheme and host, so the user signs in again at the console that has
+    // those of the pages.
     let settings = node.configuration.now();
     let needs_sign_in = match settings.web.host() {
         Some(host) => host::plausible(headers, uri)

@@ -1,4 +1,5 @@
-//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. Any node can do it.
+//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. Any
+//! node can do it.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +28,9 @@ pub struct Foreign {
 }
 
 impl Keys {
-    /// Returns for each object whether it is durable on a quorum. `false` means that a purge or a new layout
-    /// intervened, and the caller must read the object again. An error means that too few owners accepted it.
+    /// Returns for each object whether it is durable on a quorum. `false` means that a purge or a
+    /// new layout intervened, and the caller must read the object again. An error means that too
+    /// few owners accepted it.
     pub async fn absorb(&self, view: &View, all: &[Foreign]) -> Vec<Result<bool, NodeError>> {
         let rules: Vec<_> = all
             .iter()

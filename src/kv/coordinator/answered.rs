@@ -1,5 +1,6 @@
-//! Remembers the answers to `lww` writes that have an `Idempotency-Key`. A retry gets the first answer, even if another
-//! write has replaced the value since. The stored object does not show whether the first try was answered.
+//! Remembers the answers to `lww` writes that have an `Idempotency-Key`. A retry gets the first
+//! answer, even if another write has replaced the value since. The stored object does not show
+//! whether the first try was answered.
 
 use std::collections::VecDeque;
 
@@ -12,7 +13,8 @@ use ringfort_base::id::{BucketId, OpId};
 /// The answers take about 1 MiB of memory at this limit.
 const ANSWERS_KEPT_MAX: u64 = 4096;
 
-/// Oldest first. The key includes the bucket id, because a recreated bucket has the same operation ids.
+/// Oldest first. The key includes the bucket id, because a recreated bucket has the same operation
+/// ids.
 #[derive(Default)]
 pub(crate) struct Answered(Mutex<VecDeque<((BucketId, OpId), Done)>>);
 

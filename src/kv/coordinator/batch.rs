@@ -1,5 +1,6 @@
-//! Drives the writes that begin at the same moment as one batch: one task, one timer, and one message to each owner. Each write
-//! keeps its own quorum core, and its client gets the answer as soon as that core has it.
+//! Drives the writes that begin at the same moment as one batch: one task, one timer, and one
+//! message to each owner. Each write keeps its own quorum core, and its client gets the answer as
+//! soon as that core has it.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -21,7 +22,8 @@ use ringfort_store::partition::Pending;
 const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
-    /// Drives a write to completion, even after it has been answered or its client has disconnected.
+    /// Drives a write to completion, even after it has been answered or its client has
+    /// disconnected.
     pub(super) fn replicate(&self, run: Box<Run>) {
         let Some(claim) = self.0.batcher.push(run) else {
             return;
@@ -55,7 +57,8 @@ struct Batch {
 struct Message {
     to: Owners,
     merges: Vec<Merge>,
-    /// Index, epoch and round of each write, and the positions of its merges: an optional log entry, then the value.
+    /// Index, epoch and round of each write, and the positions of its merges: an optional log
+    /// entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
@@ -85,7 +88,8 @@ impl Batch {
     }
 
     fn handle(&mut self, events: Vec<(usize, Event)>) {
-        // Refresh the view first, so that no answer counts under an epoch that this node knows has ended.
+        // Refresh the view first, so that no answer counts under an epoch that this node knows has
+        // ended.
         let view = self.kv.view();
         let now = SteadyTime::now();
         self.writes
@@ -215,7 +219,8 @@ impl Batch {
     }
 }
 
-/// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new one.
+/// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new
+/// one.
 fn pack(
     messages: &mut Vec<Message>,
     room: usize,

@@ -1,7 +1,8 @@
-//! Collects the requests for the next batch. The first one claims the batch, and the others join it until it starts.
+//! Collects the requests for the next batch. The first one claims the batch, and the others join it
+//! until it starts.
 //!
-//! A message costs as much as several requests. So a batch waits for most of the clients that were lately at work at the same
-//! time, as the journal does. A lone client waits for nobody.
+//! A message costs as much as several requests. So a batch waits for most of the clients that were
+//! lately at work at the same time, as the journal does. A lone client waits for nobody.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,13 +16,16 @@ use ringfort_base::tasks::request_queue;
 
 /// Batches that run at once. The next one waits for one of them, and grows meanwhile.
 const BATCHES_AT_ONCE: usize = 2;
-/// The longest wait for a turn and for further requests, so that a slow or distant owner does not hold up others.
+/// The longest wait for a turn and for further requests, so that a slow or distant owner does not
+/// hold up others.
 const WAIT_MAX: Duration = Duration::from_millis(2);
-/// A batch does not wait for more requests than these. They share the cost of its messages well enough.
+/// A batch does not wait for more requests than these. They share the cost of its messages well
+/// enough.
 const WORTHWHILE_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The claim owns the requests. A runtime that ends drops them with its task, so no thread waits for their answers.
+    /// The claim owns the requests. A runtime that ends drops them with its task, so no thread
+    /// waits for their answers.
     next: Mutex<Weak<Open<T>>>,
     load: Arc<Load>,
 }

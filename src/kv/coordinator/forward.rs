@@ -89,7 +89,8 @@ struct Run<'r> {
     failure: Option<Failure>,
 }
 
-/// A failure that every owner would report ends the write. After a failure local to one owner, the next one is tried.
+/// A failure that every owner would report ends the write. After a failure local to one owner, the
+/// next one is tried.
 fn input_of(failure: &Failure) -> forward::Input {
     match failure {
         Failure::Refused(_) | Failure::TooLarge { .. } => forward::Input::Failed,

@@ -1,5 +1,6 @@
-//! A read that this node coordinates. The request's task reads the local copy. A `batch` then carries the messages to
-//! the other owners, until the read has answered and repaired those that are behind.
+//! A read that this node coordinates. The request's task reads the local copy. A `batch` then
+//! carries the messages to the other owners, until the read has answered and repaired those that
+//! are behind.
 
 mod batch;
 
@@ -141,7 +142,8 @@ pub(crate) struct Run {
     /// The partition's floor before any owner was asked.
     floor: u64,
     core: Read,
-    /// All owners were asked and the client still waits, so an owner that answers is among the fastest.
+    /// All owners were asked and the client still waits, so an owner that answers is among the
+    /// fastest.
     is_race: bool,
     /// The highest view index of an owner that refused the read as stale.
     ahead: u64,
@@ -218,7 +220,8 @@ impl Run {
         }))
     }
 
-    /// A read ends when its client leaves, because the client's request slot is what limits the number of reads.
+    /// A read ends when its client leaves, because the client's request slot is what limits the
+    /// number of reads.
     fn has_work(&self) -> bool {
         !self.core.is_done() && !self.tell.as_ref().is_some_and(oneshot::Sender::is_closed)
     }
@@ -324,7 +327,8 @@ impl Run {
                 Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, kv.view().index),
                 Err(_) => false,
             };
-            // As on any other owner, a merge that came too late for the partition's new owners does not count.
+            // As on any other owner, a merge that came too late for the partition's new owners does
+            // not count.
             let now = kv.view();
             if now.assignment(partition).epoch != epoch {
                 return OwnerAnswer::Stale(me, now.index);

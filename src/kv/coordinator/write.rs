@@ -1,6 +1,6 @@
-//! A write that this node coordinates. It first fetches any version that the client has read and this node lacks, then creates
-//! the new version, sends it to all owners at once, and answers when enough of them hold it. `batch` carries
-//! the messages.
+//! A write that this node coordinates. It first fetches any version that the client has read and
+//! this node lacks, then creates the new version, sends it to all owners at once, and answers when
+//! enough of them hold it. `batch` carries the messages.
 
 use std::sync::Arc;
 
@@ -37,7 +37,8 @@ pub(crate) struct LocalWrite {
 }
 
 impl Keys {
-    /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge in time.
+    /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge
+    /// in time.
     pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
         let local = self.write_locally(&wanted).await?;
         self.finish_write(wanted, local).await
@@ -48,7 +49,8 @@ impl Keys {
         &self,
         wanted: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // On a node that has heard no other, the write would reach no quorum, and surface later with an unchecked stamp.
+        // On a node that has heard no other, the write would reach no quorum, and surface later
+        // with an unchecked stamp.
         let needs_others = || {
             self.view()
                 .bucket(wanted.key.bucket())
@@ -140,10 +142,10 @@ impl Keys {
         Ok(Some(told))
     }
 
-    /// Fetches what the write replaces: the versions that the client has read, which this node may hold under another
-    /// dot, or the cluster's current versions if the client sent no context. An `lww` write needs neither, because the
-    /// stamp decides. It still reads if another owner may apply it too: see [`ReadFirst`]. A client's condition is
-    /// always checked against a quorum.
+    /// Fetches what the write replaces: the versions that the client has read, which this node may
+    /// hold under another dot, or the cluster's current versions if the client sent no context. An
+    /// `lww` write needs neither, because the stamp decides. It still reads if another owner may
+    /// apply it too: see [`ReadFirst`]. A client's condition is always checked against a quorum.
     async fn read_first(&self, wanted: &WriteRequest) -> Result<Rule<'static>, NodeError> {
         let WriteRequest { key, update, .. } = wanted;
         if update.kind == Kind::Lww && matches!(update.condition, Condition::OlderThan(_)) {
@@ -192,7 +194,8 @@ impl Keys {
                 began_ms: self.stamp_ms(&view, key.bucket()),
             };
             let found = match Box::pin(self.read_object(key, Level::default(), deadline)).await {
-                // A bucket may have W < R. Versions that this node lacks then stay as siblings of the new value.
+                // A bucket may have W < R. Versions that this node lacks then stay as siblings of
+                // the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(Rule::Always),
                 Err(NodeError::NotSettled) if !is_needed && update.kind != Kind::Siblings => {
                     return Ok(Rule::Always);
@@ -404,7 +407,8 @@ impl Run {
     /// Performs the core's effects, and passes on those that wait for something.
     pub(super) fn perform(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
         self.perform_effects(kv, out);
-        // This comes after the effects, because reading again moves the floor, which must match each object sent.
+        // This comes after the effects, because reading again moves the floor, which must match
+        // each object sent.
         if let Some(to) = self.again.take() {
             match self.read_again(kv) {
                 Some(object) => out(self.send(Owners::from([to]), &object, self.core.round())),
@@ -503,8 +507,8 @@ impl Run {
         }
     }
 
-    /// Reads the current object, which contains this write or a later one, and notes the floor from before the read.
-    /// `None` if this node's journal has refused the write.
+    /// Reads the current object, which contains this write or a later one, and notes the floor from
+    /// before the read. `None` if this node's journal has refused the write.
     fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
         let key = &self.wanted.key;
@@ -513,15 +517,17 @@ impl Run {
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Creates the version again, above a higher stamp that another owner holds. That stamp may belong to a write that
-    /// ended before this one began. Gives up if the client has stopped waiting, because it may have written again
-    /// since, and if the write has a condition on its stamp.
+    /// Creates the version again, above a higher stamp that another owner holds. That stamp may
+    /// belong to a write that ended before this one began. Gives up if the client has stopped
+    /// waiting, because it may have written again since, and if the write has a condition on its
+    /// stamp.
     fn remint(&mut self, kv: &Keys, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
             || SteadyTime::now() >= self.wanted.deadline
             || self.wanted.update.condition != Condition::None;
-        // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
+        // A former owner may have given the key up already. A new copy would stay, and block the
+        // purge of its tombstone.
         let owns = kv.owns(&self.wanted.key);
         let WriteRequest { key, update, .. } = &self.wanted;
         let floor = kv.0.store.floor(key.partition());
@@ -556,7 +562,8 @@ impl Run {
         }
     }
 
-    /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so its entry must name that sink.
+    /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so
+    /// its entry must name that sink.
     fn fit_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.wanted;
         let to = self.view.log_of(key.bucket());
@@ -584,8 +591,8 @@ impl Run {
         }
     }
 
-    /// Restarts under the rules of a newer epoch. No effect may be pending: it would be sent with the new epoch and
-    /// floor.
+    /// Restarts under the rules of a newer epoch. No effect may be pending: it would be sent with
+    /// the new epoch and floor.
     pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
             && view.assignment(self.wanted.key.partition()).epoch != self.epoch()
@@ -593,8 +600,8 @@ impl Run {
         {
             self.view = Arc::clone(view);
             self.fit_entry(kv);
-            // New owners do not know the earlier floor, so they get an object read in their epoch. A write that this
-            // node's journal refused is not sent again.
+            // New owners do not know the earlier floor, so they get an object read in their epoch.
+            // A write that this node's journal refused is not sent again.
             if let Some(object) = self.read_again(kv) {
                 self.core
                     .restart(rules, object, SteadyTime::now().as_millis());

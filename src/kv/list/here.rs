@@ -1,5 +1,5 @@
-//! Scans this node's copy of some partitions in key order, including tombstones, for its own list or a peer's. The scan
-//! blocks, so callers run it on a separate thread.
+//! Scans this node's copy of some partitions in key order, including tombstones, for its own list
+//! or a peer's. The scan blocks, so callers run it on a separate thread.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -22,10 +22,11 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// Bytes of rows in one answer to another node: a quarter of a frame, so that it blocks a lane only briefly. A larger
-/// row is sent alone.
+/// Bytes of rows in one answer to another node: a quarter of a frame, so that it blocks a lane only
+/// briefly. A larger row is sent alone.
 const ROWS_BYTES: usize = 512 * 1024;
-/// Budget for values that are read ahead. A value larger than its share is read again when its turn comes.
+/// Budget for values that are read ahead. A value larger than its share is read again when its turn
+/// comes.
 const AHEAD_BYTES: usize = 4 * 1024 * 1024;
 /// The least that a further fetch takes from a partition that holds whole prefixes.
 const PREFIX_CHUNK_MIN: usize = 32;
@@ -51,7 +52,8 @@ pub struct Gathered {
 pub struct Here {
     kv: Keys,
     part: Part,
-    /// Held only during [`Self::gather`], so that a stalled reader cannot keep a released snapshot on disk.
+    /// Held only during [`Self::gather`], so that a stalled reader cannot keep a released snapshot
+    /// on disk.
     frozen: Option<Arc<LocalSnapshot>>,
     /// Keys fetched from a partition at a time.
     chunk: usize,
@@ -119,8 +121,9 @@ impl Here {
         }
     }
 
-    /// Returns up to `limit` entries that fit into one answer. Blocks, and the first call waits until the index has
-    /// every acknowledged write. The caller must discard the result if `lost` is not empty.
+    /// Returns up to `limit` entries that fit into one answer. Blocks, and the first call waits
+    /// until the index has every acknowledged write. The caller must discard the result if `lost`
+    /// is not empty.
     pub fn gather(&mut self, limit: usize) -> Gathered {
         // Twice the even share, so that few partitions need a second fetch.
         self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
@@ -189,7 +192,8 @@ impl Here {
             }
             match self.read(&brief.key) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.key, object)),
-                // The key is gone because the partition has moved. The caller detects that afterwards.
+                // The key is gone because the partition has moved. The caller detects that
+                // afterwards.
                 Ok(None) => {}
                 Err(why) => {
                     self.lose(at, why);
@@ -317,7 +321,8 @@ impl Source {
     }
 }
 
-/// Whether one of these partitions has changed since that layout version. If so, a scan may be incomplete.
+/// Whether one of these partitions has changed since that layout version. If so, a scan may be
+/// incomplete.
 pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()
@@ -335,7 +340,8 @@ impl Keys {
         }
         let response = self.scan_rows(view, request, None).await;
 
-        // A partition that has moved, or a bucket that was removed, may have been deleted during the scan.
+        // A partition that has moved, or a bucket that was removed, may have been deleted during
+        // the scan.
         let view = self.view();
         if has_moved(&view, version, partitions) {
             return Response::Refused(Why::Stale);
@@ -362,7 +368,8 @@ impl Keys {
             limit,
             depth,
         } = request;
-        // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
+        // The requester truncates longer ones. The limit matters because every partition gets a
+        // copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }

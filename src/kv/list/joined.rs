@@ -1,4 +1,5 @@
-//! Walks a bucket as its users see it: each record of a map together with its strong fields, which lie in another bucket.
+//! Walks a bucket as its users see it: each record of a map together with its strong fields, which
+//! lie in another bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub struct Joined {
     order: Order,
 }
 
-/// Rows that an unordered walk still takes in key order. A small bucket then needs one round instead of 256.
+/// Rows that an unordered walk still takes in key order. A small bucket then needs one round
+/// instead of 256.
 const ORDERED_ROWS: usize = 4000;
 
 enum Order {
@@ -105,8 +107,9 @@ impl Joined {
         }
     }
 
-    /// Walks a large bucket one partition at a time. In key order, each step seeks in all 256 for a few rows each. A
-    /// record and its strong fields lie in different partitions, so such buckets stay in key order.
+    /// Walks a large bucket one partition at a time. In key order, each step seeks in all 256 for a
+    /// few rows each. A record and its strong fields lie in different partitions, so such buckets
+    /// stay in key order.
     pub fn in_any_order(self) -> Self {
         Self {
             order: Order::KeysFor(ORDERED_ROWS),

@@ -1,6 +1,6 @@
-//! Builds a list from a read quorum of each partition, this node first. An owner may fall silent, fail to read or know
-//! a newer layout. The list then resumes after the last complete key, with other owners or the newer layout. It retries
-//! an owner only if no other is left.
+//! Builds a list from a read quorum of each partition, this node first. An owner may fall silent,
+//! fail to read or know a newer layout. The list then resumes after the last complete key, with
+//! other owners or the newer layout. It retries an owner only if no other is left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -33,8 +33,8 @@ use ringfort_runtime::cluster::view::{Lane, View, draw, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How often one step of a list restarts because of a newer layout. Before each restart, this node's view catches up
-/// with the owner that refused.
+/// How often one step of a list restarts because of a newer layout. Before each restart, this
+/// node's view catches up with the owner that refused.
 const ROWS_STALE_MAX: usize = 8;
 /// Doubtful rows of a strong bucket that are read at a time. Each may bring a large value.
 const DOUBTS_AT_ONCE: usize = 64;
@@ -134,7 +134,8 @@ impl Walk {
         }
     }
 
-    /// Reads each row of a strong bucket with [`Strong::read_settled`](crate::strong::Strong::read_settled).
+    /// Reads each row of a strong bucket with
+    /// [`Strong::read_settled`](crate::strong::Strong::read_settled).
     #[must_use]
     pub(crate) fn settling_every_row(self) -> Self {
         Self {
@@ -149,7 +150,8 @@ impl Walk {
             .map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
-    /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
+    /// Takes larger steps from now on. Each step enters every partition, however few rows it
+    /// brings.
     pub(crate) fn widen(&mut self) {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
     }
@@ -190,8 +192,9 @@ impl Walk {
         }
     }
 
-    /// Fetches rows from every owner whose rows are needed next. Fails with [`NodeError::TooFewOwners`] if a partition
-    /// has no quorum, and with [`NodeError::TooSlow`] at the deadline.
+    /// Fetches rows from every owner whose rows are needed next. Fails with
+    /// [`NodeError::TooFewOwners`] if a partition has no quorum, and with [`NodeError::TooSlow`] at
+    /// the deadline.
     pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier step may have recovered.
         let mut forgivable = !self.without.is_empty();
@@ -216,7 +219,8 @@ impl Walk {
                 is_whole &= self.took(&mut run, from, heard, &mut ahead);
             }
             if is_whole {
-                // In a snapshot the highest accepted ballot wins, as it would in the first proposal after a power cut.
+                // In a snapshot the highest accepted ballot wins, as it would in the first proposal
+                // after a power cut.
                 if run.kind.is_strong() && self.snapshot.is_none() {
                     self.settled = Box::pin(self.settle(&mut run)).await?.into();
                 }
@@ -238,11 +242,13 @@ impl Walk {
         })
     }
 
-    /// Takes all rows of a strong bucket that are complete, and reads those again whose value may not be the chosen one.
+    /// Takes all rows of a strong bucket that are complete, and reads those again whose value may
+    /// not be the chosen one.
     async fn settle(&self, run: &mut Run) -> Result<Vec<Entry>, NodeError> {
         let mut entries = Vec::new();
         while let Step::Entry(mut entry) = run.merging.step() {
-            // While a partition moves, a value needs a majority of both its lists, and a list asks only one.
+            // While a partition moves, a value needs a majority of both its lists, and a list asks
+            // only one.
             entry.is_doubtful |= run.view.assignment(entry.key.partition()).next.is_some();
             entry.is_doubtful |= self.settles_every_row;
             entries.push(*entry);
@@ -506,8 +512,8 @@ fn cut(range: &mut Range) {
     }
 }
 
-/// Groups the owners in order of preference: this node, responsive nodes, silent nodes. The responsive ones are rotated
-/// at random to spread the load of lists.
+/// Groups the owners in order of preference: this node, responsive nodes, silent nodes. The
+/// responsive ones are rotated at random to spread the load of lists.
 pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
     let owners: BTreeSet<NodeId> = rules
         .iter()

@@ -1,4 +1,5 @@
-//! Holds this node's part of each snapshot. It lives in memory, and ends when its coordinator falls silent.
+//! Holds this node's part of each snapshot. It lives in memory, and ends when its coordinator falls
+//! silent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,8 +90,8 @@ impl LocalSnapshots {
             .get(&id)
             .is_some_and(|(_, used)| used.elapsed() < IDLE_MAX)
         {
-            // The replaced tables that it keeps may be what fills the disk, and devices come before a backup.
-            // A release cannot bring back more room than there was.
+            // The replaced tables that it keeps may be what fills the disk, and devices come before
+            // a backup. A release cannot bring back more room than there was.
             let had_room = !before.disk_full
                 && before
                     .space

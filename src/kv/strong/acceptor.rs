@@ -1,4 +1,5 @@
-//! Answers proposers and readers as an owner of strong keys. Local and remote questions take the same path.
+//! Answers proposers and readers as an owner of strong keys. Local and remote questions take the
+//! same path.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Sends the questions about strong keys to their owners. Concurrent questions share one message to each owner, and one
-//! sync there. Reads are batched separately, so that they never wait for a sync.
+//! Sends the questions about strong keys to their owners. Concurrent questions share one message to
+//! each owner, and one sync there. Reads are batched separately, so that they never wait for a
+//! sync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +101,8 @@ impl VoteBatcher {
     }
 }
 
-/// `promises` learns of failed and rejected votes here, because the last vote often arrives after its proposer has ended.
+/// `promises` learns of failed and rejected votes here, because the last vote often arrives after
+/// its proposer has ended.
 async fn deliver(
     acceptor: &Arc<Acceptor>,
     letters: &[Letter],

@@ -1,5 +1,5 @@
-//! Releases a job whose take has timed out. The take may still be chosen, and its group would then wait a whole lease
-//! for a worker that never got the job.
+//! Releases a job whose take has timed out. The take may still be chosen, and its group would then
+//! wait a whole lease for a worker that never got the job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
     worker::spawn("orphaned job", async move {
         let began = SteadyTime::now();
         while began.elapsed() < RETRY_FOR {
-            // Wait in the key's queue even without a majority. The first proposal that succeeds then has this step,
-            // and no other step can find the lease expired before it.
+            // Wait in the key's queue even without a majority. The first proposal that succeeds
+            // then has this step, and no other step can find the lease expired before it.
             let tried = SteadyTime::now();
             if strong.step(&key, step.clone()).await.is_ok() {
                 return;

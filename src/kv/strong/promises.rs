@@ -1,4 +1,5 @@
-//! Caches the [`Promise`] of each key that this node has recently written. An evicted key costs one more round.
+//! Caches the [`Promise`] of each key that this node has recently written. An evicted key costs one
+//! more round.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -18,8 +19,8 @@ const ENTRY_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The encoded cell and its expiry, if this node is no owner. An owner reads its replica, which also shows most
-    /// rivals.
+    /// The encoded cell and its expiry, if this node is no owner. An owner reads its replica, which
+    /// also shows most rivals.
     pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
 }
 
@@ -77,8 +78,8 @@ impl Promises {
         }
     }
 
-    /// Call this when an owner has promised a higher ballot. The majority may go on accepting, but that owner would
-    /// miss every write until a first round raises the ballot.
+    /// Call this when an owner has promised a higher ballot. The majority may go on accepting, but
+    /// that owner would miss every write until a first round raises the ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, Entry::Revoked);
     }

@@ -98,7 +98,8 @@ struct Queue {
     basis: Basis,
     /// The core waits for a start.
     is_due: bool,
-    /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep each other in doubt.
+    /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep
+    /// each other in doubt.
     rests_until: SteadyTime,
     /// How many of the waiting requests are writes.
     writes: usize,
@@ -185,7 +186,8 @@ impl Queue {
         }
     }
 
-    /// Removes the queue if its mailbox is empty. Requests are sent under the same lock, so none is lost.
+    /// Removes the queue if its mailbox is empty. Requests are sent under the same lock, so none is
+    /// lost.
     fn close(&self) -> bool {
         let mut queues = self.strong.queues.lock();
         let is_idle = self.mailbox.is_empty();
@@ -321,7 +323,8 @@ impl Queue {
 
         let partition = self.key.partition();
         let floor = store.floor(partition);
-        // The local cell only suggests a ballot. If it is unreadable, the first round finds the right one.
+        // The local cell only suggests a ballot. If it is unreadable, the first round finds the
+        // right one.
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
         let actor = store.actor();
@@ -364,7 +367,8 @@ impl Queue {
         Some(())
     }
 
-    /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the first round.
+    /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the
+    /// first round.
     fn redeem_promise(
         &self,
         rules: &Rules,
@@ -373,7 +377,8 @@ impl Queue {
         basis: (u64, u64),
     ) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
-        // Without a majority, a first round fails with no effect, but an accept leaves the outcome unknown.
+        // Without a majority, a first round fails with no effect, but an accept leaves the outcome
+        // unknown.
         if !self
             .strong
             .reaches_quorums(rules, &self.strong.promises.failing_voters())
@@ -410,8 +415,8 @@ impl Queue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.who.node);
-        // The key remembers the proposals of rivals for longer than this. After that, a retry could not tell that a
-        // rejected proposal had no effect.
+        // The key remembers the proposals of rivals for longer than this. After that, a retry could
+        // not tell that a rejected proposal had no effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),

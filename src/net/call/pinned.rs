@@ -1,6 +1,6 @@
-//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509` marks every self-signed
-//! certificate as a CA, and webpki rejects a CA certificate as an end entity. Accepting it is safe, because whoever has
-//! its key could issue any certificate anyway.
+//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509`
+//! marks every self-signed certificate as a CA, and webpki rejects a CA certificate as an end
+//! entity. Accepting it is safe, because whoever has its key could issue any certificate anyway.
 
 use std::sync::Arc;
 
@@ -44,8 +44,8 @@ impl ServerCertVerifier for Verifier {
             now,
             self.algorithms.all,
         ) {
-            // An expired certificate does not get here: webpki checks the validity period first, and reports a
-            // different error for it.
+            // An expired certificate does not get here: webpki checks the validity period first,
+            // and reports a different error for it.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.is_trusted_root(end_entity) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if chain.is_empty() => {

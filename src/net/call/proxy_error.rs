@@ -1,4 +1,5 @@
-//! Distinguishes a proxy's error page from a server's response. Such a page may quote the request with its secrets.
+//! Distinguishes a proxy's error page from a server's response. Such a page may quote the request
+//! with its secrets.
 
 use hyper::HeaderMap;
 

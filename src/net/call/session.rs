@@ -1,4 +1,5 @@
-//! Reuses one connection for consecutive requests. On a high-latency link a handshake costs more than a request.
+//! Reuses one connection for consecutive requests. On a high-latency link a handshake costs more
+//! than a request.
 
 use std::time::Duration;
 
@@ -33,8 +34,9 @@ impl Session {
         })
     }
 
-    /// Sends a POST and reads the whole response. Fails if the server sends nothing for `idle_timeout`. After an error
-    /// the session is unusable, and the server may have received the request.
+    /// Sends a POST and reads the whole response. Fails if the server sends nothing for
+    /// `idle_timeout`. After an error the session is unusable, and the server may have received the
+    /// request.
     pub async fn post(
         &mut self,
         bearer: &str,

@@ -50,8 +50,8 @@ pub(super) async fn open(
     }
 }
 
-/// Sends `request` and returns the response status. This cannot consume tunnelled bytes, because the server sends
-/// nothing before its client does.
+/// Sends `request` and returns the response status. This cannot consume tunnelled bytes, because
+/// the server sends nothing before its client does.
 async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'static str> {
     const CLOSED: &str = "closed the connection";
     stream

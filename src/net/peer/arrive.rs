@@ -1,5 +1,6 @@
-//! Classifies an incoming connection as a guest or an admitted node. Until then it is an [`Arrival`], which can only
-//! perform the handshake. Arrivals are limited in number, duration and frame size.
+//! Classifies an incoming connection as a guest or an admitted node. Until then it is an
+//! [`Arrival`], which can only perform the handshake. Arrivals are limited in number, duration and
+//! frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,8 +28,9 @@ use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// Limit on unidentified connections, including guests until their request arrives. When a whole site starts at once,
-/// each node opens four. Beyond the limit an old one is evicted: an honest caller needs only milliseconds.
+/// Limit on unidentified connections, including guests until their request arrives. When a whole
+/// site starts at once, each node opens four. Beyond the limit an old one is evicted: an honest
+/// caller needs only milliseconds.
 pub(crate) const ARRIVALS_MAX: usize = 64;
 
 /// Pause after `accept` fails, for example for lack of file descriptors.
@@ -53,7 +55,8 @@ struct Arriving {
 }
 
 impl Present {
-    /// The oldest connection of the address that has the most, so that a flood evicts its own connections.
+    /// The oldest connection of the address that has the most, so that a flood evicts its own
+    /// connections.
     fn crowded_out(&self) -> Option<u64> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
         self.running
@@ -212,7 +215,8 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
     };
     match arrival.hear().await {
         Ok(hello) => arrival.judge(shared, hello).await,
-        // The caller uses another frame layout. It can still read the refusal, whose layout never changes.
+        // The caller uses another frame layout. It can still read the refusal, whose layout never
+        // changes.
         Err((Count::FrameUnknown, _)) => {
             let text = format!(
                 "a frame of layout {} is understood here",

@@ -10,7 +10,8 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// A bulk call is extended by this much at a time, if a long frame has made progress within the same time.
+/// A bulk call is extended by this much at a time, if a long frame has made progress within the
+/// same time.
 const EXTENSION: Duration = Duration::from_millis(1500);
 /// The limit of all extensions. The pages of four partitions take a seventh of it at 1 Mbit/s.
 const EXTENDED_MAX: Duration = Duration::from_secs(120);
@@ -46,8 +47,9 @@ impl PendingCall {
         }
     }
 
-    /// On the bulk lane the call outlasts `within` while long frames are under way. Otherwise a page that takes longer
-    /// on a slow line would be requested again and again, and the retries would fill the line.
+    /// On the bulk lane the call outlasts `within` while long frames are under way. Otherwise a
+    /// page that takes longer on a slow line would be requested again and again, and the retries
+    /// would fill the line.
     pub(super) async fn wait(mut self, mut within: Duration) -> Answer {
         let mut overdue_since = None;
         let answer = loop {

@@ -1,5 +1,5 @@
-//! A crash sender connection delivers one crash report from a process without a store. It shows the node's certificate, but
-//! is not a lane and does not count as a run of the node.
+//! A crash sender connection delivers one crash report from a process without a store. It shows the
+//! node's certificate, but is not a lane and does not count as a run of the node.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ impl CrashSender {
         Self { stream, node }
     }
 
-    /// Answers the single request. If there are too many crash senders, replies busy without reading it.
+    /// Answers the single request. If there are too many crash senders, replies busy without
+    /// reading it.
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
         let Ok(turn) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
@@ -67,7 +68,8 @@ impl CrashSender {
     }
 }
 
-/// Sends one request in this node's name to `address` (`host:port`). After an error the outcome is unknown.
+/// Sends one request in this node's name to `address` (`host:port`). After an error the outcome is
+/// unknown.
 pub async fn ask(
     identity: &PeerIdentity,
     to: NodeId,

@@ -27,7 +27,8 @@ use ringfort_base::{rng, time};
 
 /// The wait after the first failed dial. It doubles with each failure, with jitter.
 const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
-/// The longest wait, and so the time to notice that a machine is back. Four dials per peer at this rate are cheap.
+/// The longest wait, and so the time to notice that a machine is back. Four dials per peer at this
+/// rate are cheap.
 const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
@@ -38,7 +39,8 @@ const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED: Lane = Lane::Gossip;
 
-/// The body of a pong that responds to no ping, but to a part of a long frame. Older releases ignore the body.
+/// The body of a pong that responds to no ping, but to a part of a long frame. Older releases
+/// ignore the body.
 pub(super) const STILL_RECEIVING: &[u8] = &[1];
 
 #[derive(Debug, thiserror::Error)]
@@ -167,7 +169,8 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialE
                 return Ok(dialled);
             }
             Err(error) => {
-                // Fail the queued calls at once, so that they do not wait for the remaining addresses.
+                // Fail the queued calls at once, so that they do not wait for the remaining
+                // addresses.
                 out.lost(LaneState::Down, Trouble::from(&error));
                 last = error;
             }
@@ -381,7 +384,8 @@ fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> 
     Ok(())
 }
 
-/// Pings an idle lane, and a timed lane even if it has traffic. Returns when the peer has been silent for too long.
+/// Pings an idle lane, and a timed lane even if it has traffic. Returns when the peer has been
+/// silent for too long.
 async fn beat(out: &OutLane, timed: bool) {
     let mut silent = Duration::ZERO;
     while silent < PEER_SILENCE_MAX {

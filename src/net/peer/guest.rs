@@ -1,4 +1,5 @@
-//! A guest is a machine that has not joined yet. It may send one request. This file has both sides of that exchange.
+//! A guest is a machine that has not joined yet. It may send one request. This file has both sides
+//! of that exchange.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -88,8 +89,8 @@ pub enum AskError {
     Failed { address: String },
 }
 
-/// Sends one request to `address` (`host:port`) without a client certificate. `authority_sha256` pins the certificate
-/// of the cluster's authority.
+/// Sends one request to `address` (`host:port`) without a client certificate. `authority_sha256`
+/// pins the certificate of the cluster's authority.
 pub async fn ask(
     address: &str,
     authority_sha256: [u8; 32],
@@ -104,7 +105,8 @@ pub async fn ask(
     tokio::time::timeout(within, asking).await.map_err(late)?
 }
 
-/// Returns the id of the node at `address` (`host:port`), which must have a certificate from that authority.
+/// Returns the id of the node at `address` (`host:port`), which must have a certificate from that
+/// authority.
 pub async fn identify(
     address: &str,
     authority_sha256: [u8; 32],

@@ -1,6 +1,6 @@
-//! Chooses between two machines that claim one node id, as after a directory was copied or restored. They must never
-//! both count as one owner or voter. Every node picks the one with more starts, and refuses the other until the winner
-//! falls silent.
+//! Chooses between two machines that claim one node id, as after a directory was copied or
+//! restored. They must never both count as one owner or voter. Every node picks the one with more
+//! starts, and refuses the other until the winner falls silent.
 
 use tokio::sync::watch;
 
@@ -21,7 +21,8 @@ impl Incarnations {
         *self.0.borrow()
     }
 
-    /// Whether to accept a connection of this incarnation. If it becomes current, the previous one's connections end.
+    /// Whether to accept a connection of this incarnation. If it becomes current, the previous
+    /// one's connections end.
     pub(super) fn admit(
         &self,
         incarnation: Option<Incarnation>,

@@ -1,5 +1,5 @@
-//! An outgoing lane holds the queued messages and pending calls for one peer. A closed connection or a failed dial
-//! drops them. Each caller learns whether its request may have arrived.
+//! An outgoing lane holds the queued messages and pending calls for one peer. A closed connection
+//! or a failed dial drops them. Each caller learns whether its request may have arrived.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -199,8 +199,8 @@ impl OutLane {
         self.state().turn(LaneState::Up, Some(address), None);
     }
 
-    /// Records that there is no connection, and fails everything queued or pending. `link` is `Dialling` if a redial
-    /// follows at once.
+    /// Records that there is no connection, and fails everything queued or pending. `link` is
+    /// `Dialling` if a redial follows at once.
     pub(super) fn lost(&self, link: LaneState, why: Trouble) {
         let mut state = self.state();
         state.turn(link, None, Some(why));

@@ -1,5 +1,5 @@
-//! Measures the round-trip time of a connection with the smallest request. That shows the delay that the network adds
-//! to all traffic.
+//! Measures the round-trip time of a connection with the smallest request. That shows the delay
+//! that the network adds to all traffic.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 const ROUND_TRIPS_KEPT: usize = 20;
 /// Samples for counting late pings: one minute.
 const PINGS_KEPT: usize = 120;
-/// A ping is late if it takes this much longer than the fastest. TCP retransmits after 200 ms at the earliest.
+/// A ping is late if it takes this much longer than the fastest. TCP retransmits after 200 ms at
+/// the earliest.
 const PING_LATE: Duration = Duration::from_millis(180);
 
 /// Recent pings to a peer. TCP hides a lost packet, but not the delay that it causes.

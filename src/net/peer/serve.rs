@@ -1,4 +1,5 @@
-//! Serves one incoming lane of an admitted node. It passes messages on in order and answers requests concurrently.
+//! Serves one incoming lane of an admitted node. It passes messages on in order and answers
+//! requests concurrently.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +25,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::tick;
 
-/// Limit on running requests per peer and lane: as many as it may have pending, and as many again that it abandoned.
+/// Limit on running requests per peer and lane: as many as it may have pending, and as many again
+/// that it abandoned.
 pub(crate) const PEER_QUESTIONS_MAX: usize = 4096;
 /// Limit on the bytes of those requests: more than the sending node admits.
 const PEER_QUESTION_BYTES_MAX: usize = 96 * 1024 * 1024;
@@ -246,8 +248,9 @@ async fn converse(
 
 /// Returns when the peer has been silent for twice as long as it would tolerate itself.
 ///
-/// On a slow line its pings wait behind a long frame, and it would take this node for dead. So the parts of such a
-/// frame are acknowledged with pongs. On the timed lane that would falsify the round trip.
+/// On a slow line its pings wait behind a long frame, and it would take this node for dead. So the
+/// parts of such a frame are acknowledged with pongs. On the timed lane that would falsify the
+/// round trip.
 async fn watch_silence(heard: &LastReceived, connection: &Connection, lane: Lane) {
     while heard.ago() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_EVERY).await;

@@ -1,4 +1,5 @@
-//! Reads and writes the frames of a connection: in turn during the handshake, then in both directions at once.
+//! Reads and writes the frames of a connection: in turn during the handshake, then in both
+//! directions at once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,8 @@ use ringfort_base::time;
 
 /// Size of the read buffer: one TLS record.
 const PEER_READ_BYTES: usize = 16 * 1024;
-/// How long sent bytes may stay unacknowledged by the other kernel before the connection is given up.
+/// How long sent bytes may stay unacknowledged by the other kernel before the connection is given
+/// up.
 const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
@@ -90,8 +92,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
-    /// Closes gracefully, so that the other side can read all that was sent. It briefly drains incoming bytes, because
-    /// closing a socket with unread bytes resets the connection and discards sent data.
+    /// Closes gracefully, so that the other side can read all that was sent. It briefly drains
+    /// incoming bytes, because closing a socket with unread bytes resets the connection and
+    /// discards sent data.
     pub(super) async fn close(mut self) {
         let _gone = self.writer.shutdown().await;
         for _ in 0..4 {
@@ -123,7 +126,8 @@ impl<S: AsyncRead> Reader<S> {
             }
             (self.at, self.end) = (0, 0);
             self.end = match self.from.read(&mut self.chunk).await {
-                // TLS reports a close without `close_notify` as an error. The framing detects truncation itself.
+                // TLS reports a close without `close_notify` as an error. The framing detects
+                // truncation itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                 read => read?,
             };

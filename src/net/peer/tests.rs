@@ -112,7 +112,8 @@ impl Inbox for Tray {
                 tokio::task::yield_now().await;
             }
 
-            // Unoptimised, reversing the largest body at once would block the pings until the connection times out.
+            // Unoptimised, reversing the largest body at once would block the pings until the
+            // connection times out.
             let mut reversed = Vec::with_capacity(body.len());
             for chunk in body.rchunks(64 * 1024) {
                 if !reversed.is_empty() {

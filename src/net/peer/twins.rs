@@ -1,5 +1,5 @@
-//! Twins are two machines with one node id. This file admits the one that `incarnations` chooses, refuses the other, and records for
-//! operators where both are.
+//! Twins are two machines with one node id. This file admits the one that `incarnations` chooses,
+//! refuses the other, and records for operators where both are.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -58,8 +58,8 @@ pub enum DuplicateNode {
 }
 
 impl Shared {
-    /// Admits this incarnation of a peer, seen at `there`. Otherwise reports the duplicate and returns the text of the
-    /// refusal.
+    /// Admits this incarnation of a peer, seen at `there`. Otherwise reports the duplicate and
+    /// returns the text of the refusal.
     pub(super) fn admit(
         &self,
         peer: &Peer,

@@ -1,13 +1,14 @@
-//! The send buffer holds the encoded frames for one connection. The writer takes all of them at once by swapping two
-//! buffers. It does no I/O.
+//! The send buffer holds the encoded frames for one connection. The writer takes all of them at
+//! once by swapping two buffers. It does no I/O.
 
 use crate::wire;
 use crate::wire::{Lane, Ready};
 
-/// Limit on queued frames per peer and lane: several times the number of requests that a node admits.
+/// Limit on queued frames per peer and lane: several times the number of requests that a node
+/// admits.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// Limit on queued bytes per peer and lane: one second of a slow disk, or eight of the largest frames. An empty queue
-/// also accepts a longer message.
+/// Limit on queued bytes per peer and lane: one second of a slow disk, or eight of the largest
+/// frames. An empty queue also accepts a longer message.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
@@ -61,7 +62,8 @@ impl Waiting {
         }
     }
 
-    /// Appends a message. Returns its offset in all bytes ever pushed, and how many older frames were dropped for it.
+    /// Appends a message. Returns its offset in all bytes ever pushed, and how many older frames
+    /// were dropped for it.
     pub(super) fn push(&mut self, frame: &Ready<'_>) -> Result<(u64, usize), Full> {
         let mut dropped = 0;
         // Frames are dropped one by one, which would tear a message that has several.
@@ -78,7 +80,8 @@ impl Waiting {
             self.taken += oldest as u64;
             dropped += 1;
         }
-        // Compact only when over half of the buffer is dropped frames, so that the cost of moving is amortized.
+        // Compact only when over half of the buffer is dropped frames, so that the cost of moving
+        // is amortized.
         if self.start > self.bytes.len() / 2 {
             self.bytes.drain(..self.start);
             self.start = 0;
@@ -104,7 +107,8 @@ impl Waiting {
         self.frames == 0
     }
 
-    /// Moves all queued bytes into `batch` and reuses the old buffer of `batch`. Returns false if the queue is empty.
+    /// Moves all queued bytes into `batch` and reuses the old buffer of `batch`. Returns false if
+    /// the queue is empty.
     pub(super) fn take(&mut self, batch: &mut Vec<u8>) -> bool {
         batch.clear();
         if self.frames == 0 {

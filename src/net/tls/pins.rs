@@ -1,5 +1,5 @@
-//! Checks a peer's key against the pins of the control state. Every member has the authority's key, so a valid certificate
-//! proves only that its holder once had the disk of one.
+//! Checks a peer's key against the pins of the control state. Every member has the authority's key,
+//! so a valid certificate proves only that its holder once had the disk of one.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;

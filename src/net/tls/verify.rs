@@ -1,4 +1,5 @@
-//! Lets a closure check a server's chain. The signatures of the handshake are always verified as rustls does it.
+//! Lets a closure check a server's chain. The signatures of the handshake are always verified as
+//! rustls does it.
 
 use std::fmt;
 use std::sync::Arc;

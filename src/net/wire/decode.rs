@@ -1,6 +1,6 @@
-//! Decodes bytes into frames and frames into messages, without I/O. It checks each length as soon as it is known,
-//! including the sum of all parts. It allocates as the body arrives, so a claimed length costs no memory. An unknown
-//! caller may not send parts.
+//! Decodes bytes into frames and frames into messages, without I/O. It checks each length as soon
+//! as it is known, including the sum of all parts. It allocates as the body arrives, so a claimed
+//! length costs no memory. An unknown caller may not send parts.
 
 use crate::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHORT_HEAD};
 use ringfort_base::checksum;
@@ -47,8 +47,8 @@ impl Decoder {
         self.max = PEER_FRAME_BYTES_MAX;
     }
 
-    /// Consumes `input` up to the end of the next message. Returns `None` if more input is needed. After an error the
-    /// rest of the stream is meaningless.
+    /// Consumes `input` up to the end of the next message. Returns `None` if more input is needed.
+    /// After an error the rest of the stream is meaningless.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, FrameError> {
         loop {
             if let Some(body) = &mut self.body {
@@ -143,7 +143,8 @@ impl Decoder {
         Ok(head)
     }
 
-    /// A part must come from a trusted sender, must not be empty, and must be followed by a kind that may be long.
+    /// A part must come from a trusted sender, must not be empty, and must be followed by a kind
+    /// that may be long.
     fn judge_parts(&self, kind: Kind, body: usize, length: u32) -> Result<(), FrameError> {
         let is_part = kind == Kind::Part;
         if is_part && self.max < PEER_FRAME_BYTES_MAX

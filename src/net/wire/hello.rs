@@ -1,5 +1,5 @@
-//! The handshake exchanges versions, features and the purpose of a connection. These layouts never change. Later
-//! releases may append bytes, which earlier ones skip.
+//! The handshake exchanges versions, features and the purpose of a connection. These layouts never
+//! change. Later releases may append bytes, which earlier ones skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 features asked for   12 u64 features had   20 u8 purpose
@@ -30,8 +30,8 @@ pub const VERSIONS: Versions = Versions {
     required: 0,
 };
 
-/// One run of a node. Of two with the same node id, the later start wins. `draw` breaks a tie in the same way on every
-/// node.
+/// One run of a node. Of two with the same node id, the later start wins. `draw` breaks a tie in
+/// the same way on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
     /// A start counter, kept in the node's directory.
@@ -45,7 +45,8 @@ pub enum Purpose {
     Join,
     /// A lane of an admitted node.
     Lane(Lane),
-    /// A process of an admitted node delivers a crash report. It is not a lane and has no incarnation.
+    /// A process of an admitted node delivers a crash report. It is not a lane and has no
+    /// incarnation.
     CrashSender,
     /// A purpose from a later release.
     Other,
@@ -87,8 +88,8 @@ pub struct Refusal {
 }
 
 impl Versions {
-    /// The highest common version. Fails with a message for the operator if there is none, or if one side lacks a
-    /// feature that the other requires.
+    /// The highest common version. Fails with a message for the operator if there is none, or if
+    /// one side lacks a feature that the other requires.
     pub fn agree(&self, theirs: &Self) -> Result<u16, String> {
         let version = self.highest.min(theirs.highest);
         if version < self.lowest.max(theirs.lowest) {

@@ -24,8 +24,8 @@ use ringfort_proto::message::Vouched;
 /// Queued gossip messages: a few for each node of a large cluster.
 const GOSSIP_QUEUE: usize = 256;
 
-/// Receives the messages of all lanes. It is created before the group and the node, and refuses the requests for either
-/// until that is set.
+/// Receives the messages of all lanes. It is created before the group and the node, and refuses the
+/// requests for either until that is set.
 pub struct Post {
     group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -71,7 +71,8 @@ impl Inbox for Post {
                 wire::Lane::Control => match self.group.get() {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
-                        // Read after the group has answered, so that the positions cover what the answer calls durable.
+                        // Read after the group has answered, so that the positions cover what the
+                        // answer calls durable.
                         let durable_positions = self
                             .node
                             .get()

@@ -21,7 +21,8 @@ use ringfort_store::repair::journal::JournalRepair;
 /// How long the storage index may take to catch up with the replayed journal.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Replaces the damaged control directory of a member. Call it before the file `memory` is opened, which records that.
+/// Replaces the damaged control directory of a member. Call it before the file `memory` is opened,
+/// which records that.
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
@@ -48,8 +49,8 @@ pub(super) fn prepare(
     Ok(())
 }
 
-/// Refuses a single node whose control files were put back without its data. A new bucket would get the id, and so the
-/// values, of an earlier one. A member gets the missing entries from its peers.
+/// Refuses a single node whose control files were put back without its data. A new bucket would get
+/// the id, and so the values, of an earlier one. A member gets the missing entries from its peers.
 pub(super) fn refuse_older_state(
     dir: &DataDir,
     state: &State,
@@ -84,8 +85,8 @@ pub(super) fn refuse_older_state(
     examine().map(drop)
 }
 
-/// If this node has left its history, drops the data of the buckets whose ids mean something else now. An interrupted
-/// call is repeated at the next start, before the node serves.
+/// If this node has left its history, drops the data of the buckets whose ids mean something else
+/// now. An interrupted call is repeated at the next start, before the node serves.
 pub(super) fn drop_disputed_buckets(
     dir: &DataDir,
     state: &State,
@@ -131,7 +132,8 @@ pub(super) fn drop_disputed_buckets(
     Fork::remove(&control).map_err(failed)
 }
 
-/// Removals bypass the journal, so only the checkpoint of the close keeps a replay from bringing the data back.
+/// Removals bypass the journal, so only the checkpoint of the close keeps a replay from bringing
+/// the data back.
 fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
     let dropped = drop_buckets(store, first_bucket);
     store.close();

@@ -1,5 +1,5 @@
-//! Detects a data directory that was copied from another machine. Two nodes with one id would each ack writes that the
-//! other never sees.
+//! Detects a data directory that was copied from another machine. Two nodes with one id would each
+//! ack writes that the other never sees.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,9 +13,9 @@ use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
-/// The nodes that answer at the addresses in the join token, if it is for this node's own cluster. A member may keep
-/// starting with the command that it joined by. Fails if one of them has this node's id, which means that this machine
-/// was cloned from an image of another.
+/// The nodes that answer at the addresses in the join token, if it is for this node's own cluster.
+/// A member may keep starting with the command that it joined by. Fails if one of them has this
+/// node's id, which means that this machine was cloned from an image of another.
 pub(super) async fn others_there(
     known: &Identity,
     identity_dir: &Path,
@@ -42,8 +42,8 @@ pub(super) async fn others_there(
     }
 }
 
-/// Refuses a directory that knows no other node although `others` exist. It would serve beside them as a separate
-/// cluster with the same name.
+/// Refuses a directory that knows no other node although `others` exist. It would serve beside them
+/// as a separate cluster with the same name.
 pub(super) fn refuse_to_be_outgrown(
     me: NodeId,
     others: &BTreeSet<NodeId>,

@@ -1,7 +1,8 @@
-//! Handles damage at the start that may have cost any key: in the journal, in the marks, or of the whole index. The store
-//! itself confines damage to tables. A single node refuses to start, because no peer has the lost data (ADR 8). A node
-//! continues if all its partitions have other owners. It records the loss, renames the files and salvages their intact
-//! parts. Peers supply the rest (`cluster::durability`).
+//! Handles damage at the start that may have cost any key: in the journal, in the marks, or of the
+//! whole index. The store itself confines damage to tables. A single node refuses to start, because
+//! no peer has the lost data (ADR 8). A node continues if all its partitions have other owners. It
+//! records the loss, renames the files and salvages their intact parts. Peers supply the rest
+//! (`cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the record and finishes the work.
 
@@ -100,7 +101,8 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
         })
 }
 
-/// Opens the store. If peers can refill it, damaged files are set aside instead of failing the start.
+/// Opens the store. If peers can refill it, damaged files are set aside instead of failing the
+/// start.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
@@ -138,7 +140,8 @@ pub(crate) fn open_store(
     Ok((store, report))
 }
 
-/// The refill of the whole node brings back every bucket that has another owner. The others keep their gaps.
+/// The refill of the whole node brings back every bucket that has another owner. The others keep
+/// their gaps.
 fn leave_gaps_to_the_refill(
     store: &DiskStore,
     state: &State,

@@ -15,7 +15,8 @@ use ringfort_store::identity::Identity;
 /// How long a joining node waits for the cluster's state before it logs the likely causes.
 const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
-/// Proposes the cluster's first commands, unless that is done. A new cluster starts at its release's format level.
+/// Proposes the cluster's first commands, unless that is done. A new cluster starts at its
+/// release's format level.
 pub(super) async fn begin(
     group: &Group,
     identity: &Identity,
@@ -61,7 +62,8 @@ async fn birth(
     Ok(birth)
 }
 
-/// Waits for the cluster's state on a joining node. It arrives as soon as a leader can reach this node.
+/// Waits for the cluster's state on a joining node. It arrives as soon as a leader can reach this
+/// node.
 async fn first_state(group: &Group) -> control::ClusterIdentity {
     let mut views = group.watch();
     loop {

@@ -3,10 +3,11 @@
 use ringfort_base::time::WallTime;
 use ringfort_store::marks::MarksFile;
 
-/// A number higher than that of every earlier start. The wall clock ensures this even in a directory restored from a
-/// copy, unless the clock was set back too. Then the peers take the node for a copy until its earlier run has been silent
-/// for a minute, and send it that run's number (`Restarts::exceed_start`). It counts milliseconds, because the survivor
-/// of two duplicates starts soon after the other.
+/// A number higher than that of every earlier start. The wall clock ensures this even in a
+/// directory restored from a copy, unless the clock was set back too. Then the peers take the node
+/// for a copy until its earlier run has been silent for a minute, and send it that run's number
+/// (`Restarts::exceed_start`). It counts milliseconds, because the survivor of two duplicates
+/// starts soon after the other.
 pub(super) fn next_start(marks: &MarksFile) -> u64 {
     let counted = marks.read(|marks| marks.starts).saturating_add(1);
     counted.max(WallTime::now().as_millis())

@@ -1,10 +1,11 @@
-//! Lets a cluster of one that never stored anything join another cluster. A package starts the service, and so founds
-//! such a cluster, before anybody can give it an invite.
+//! Lets a cluster of one that never stored anything join another cluster. A package starts the
+//! service, and so founds such a cluster, before anybody can give it an invite.
 //!
-//! 1. The machine sends a join request, and saves its new identity in [`STAGED`]. A refusal changes nothing.
+//! 1. The machine sends a join request, and saves its new identity in [`STAGED`]. A refusal changes
+//!    nothing.
 //! 2. `node.json` is renamed to [`GIVEN_UP`]. This step is the commit point.
-//! 3. The old files are removed and the new identity is copied in, its `node.json` last. A start after a crash repeats
-//!    this step, with or without a token.
+//! 3. The old files are removed and the new identity is copied in, its `node.json` last. A start
+//!    after a crash repeats this step, with or without a token.
 
 use std::path::Path;
 use std::{fs, io};
@@ -27,7 +28,8 @@ const WHO: &str = "node.json";
 const GIVEN_UP: &str = "node.given-up";
 /// In the data directory: the token that `ringfort install` left.
 const JOIN_FILE: &str = "join";
-/// What belongs to the old cluster. The releases in `slots` belong to the machine: one of them may be running.
+/// What belongs to the old cluster. The releases in `slots` belong to the machine: one of them may
+/// be running.
 const EMPTIED: [&str; 7] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles", "identity",
 ];
@@ -65,8 +67,8 @@ pub(super) async fn join_instead(
     Ok(joined)
 }
 
-/// Completes a change of cluster that was decided, and cleans up after one that was not. Call it before the identity is
-/// read.
+/// Completes a change of cluster that was decided, and cleans up after one that was not. Call it
+/// before the identity is read.
 pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
     let staged = dir.path().join(STAGED);
     let identity = dir.sub("identity");
@@ -75,14 +77,15 @@ pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
     }
     let is_there = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(failed);
     if !is_there(&identity, GIVEN_UP)? {
-        // Remove the keys of a cluster that this node has not joined. The nonce stays, so that the cluster recognises
-        // the machine after a lost response.
+        // Remove the keys of a cluster that this node has not joined. The nonce stays, so that the
+        // cluster recognises the machine after a lost response.
         return empty(&staged, |name| name == NONCE_FILE).map_err(failed);
     }
     if !is_there(&identity, WHO)? {
         replace(dir, &staged).map_err(failed)?;
     }
-    // In this order, so that a crash leaves no nonce behind by which a copy of this directory would pass for this node.
+    // In this order, so that a crash leaves no nonce behind by which a copy of this directory would
+    // pass for this node.
     empty(&staged, |_| false).map_err(failed)?;
     fs::remove_file(identity.join(GIVEN_UP))
         .and_then(|()| sync(&identity))

@@ -1,4 +1,5 @@
-//! Decides from measurements whether a clock is wrong, a disk is slow, a transfer is stuck or many tokens are refused.
+//! Decides from measurements whether a clock is wrong, a disk is slow, a transfer is stuck or many
+//! tokens are refused.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,13 +9,14 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the system has refused to start a thread. Refusals are rare even at the limit,
-/// because the existing threads do most of the work.
+/// How long the alarm lasts after the system has refused to start a thread. Refusals are rare even
+/// at the limit, because the existing threads do most of the work.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// Refused tokens are counted over this window, in steps of [`ACCESS_REFUSED_STEP`].
 const ACCESS_REFUSED_WINDOW: Duration = Duration::from_secs(60);
 const ACCESS_REFUSED_STEP: Duration = Duration::from_secs(5);
-/// Fewer refusals in the window raise no alarm. For scale, four broken devices that retry each second cause 240.
+/// Fewer refusals in the window raise no alarm. For scale, four broken devices that retry each
+/// second cause 240.
 const ACCESS_REFUSED_MIN: u64 = 300;
 /// The refusals must span this many steps. A burst that ends within ten seconds needs no operator.
 const ACCESS_REFUSED_STEPS_MIN: usize = 3;
@@ -26,11 +28,14 @@ const ACCESS_REFUSED_ADDRESSES: usize = 64;
 const STARVED_WINDOW: Duration = Duration::from_secs(10);
 /// How often the time that a CPU limit throttled this process is sampled.
 const THROTTLING_SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// The cap on a single delay. A process that is stopped for a minute has one long delay; a starved process has many.
+/// The cap on a single delay. A process that is stopped for a minute has one long delay; a starved
+/// process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The limit on the 99th percentile of syncs: four times what the worn disk of a small machine takes.
+/// The limit on the 99th percentile of syncs: four times what the worn disk of a small machine
+/// takes.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
-/// With fewer syncs in the window no alarm is raised, because one slow sync would decide the percentile.
+/// With fewer syncs in the window no alarm is raised, because one slow sync would decide the
+/// percentile.
 const SLOW_SYNCS_MIN: u64 = 20;
 /// Samples of the sync histogram in the window: one minute.
 const SYNC_WINDOW_SAMPLES: usize = 13;
@@ -39,8 +44,9 @@ const FAULTS_STEP: Duration = Duration::from_secs(2);
 /// The faults must last this many steps in a row.
 const FAULTS_STEPS: usize = 4;
 
-/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each node's offset from this
-/// node, including 0 for itself. With two nodes either clock may be wrong, and each node reports its peer.
+/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each
+/// node's offset from this node, including 0 for itself. With two nodes either clock may be wrong,
+/// and each node reports its peer.
 pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     let mut sorted: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
     sorted.sort_unstable();
@@ -130,8 +136,8 @@ struct DelaySample {
 }
 
 impl Lateness {
-    /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped, because a single long
-    /// one means that the process was stopped, not starved.
+    /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped,
+    /// because a single long one means that the process was stopped, not starved.
     pub fn look(&mut self, due_ms: u64, late_ms: u64) {
         let counts_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
         self.samples.push_back(DelaySample {
@@ -198,8 +204,8 @@ pub struct CpuThrottling {
 }
 
 impl CpuThrottling {
-    /// Takes the total throttled time and returns its percentage of the window, or 0 while the samples are too few.
-    /// Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
+    /// Takes the total throttled time and returns its percentage of the window, or 0 while the
+    /// samples are too few. Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
     pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
         if self
             .samples
@@ -241,7 +247,8 @@ pub struct RefusedThreads {
 }
 
 impl RefusedThreads {
-    /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are ignored.
+    /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are
+    /// ignored.
     pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
         if self
             .last_count
@@ -263,8 +270,9 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Takes the total and returns the lowest rate per second of the last `FAULTS_STEPS` steps, or 0 while the
-    /// samples are too few. The minimum ignores the short burst in which a start loads the program.
+    /// Takes the total and returns the lowest rate per second of the last `FAULTS_STEPS` steps, or
+    /// 0 while the samples are too few. The minimum ignores the short burst in which a start loads
+    /// the program.
     pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
         if self
             .samples
@@ -311,7 +319,8 @@ struct WindowStep {
     missing: u64,
     unknown: u64,
     forbidden: u64,
-    /// Refusals by client address. Addresses beyond [`ACCESS_REFUSED_ADDRESSES`] count only in the totals.
+    /// Refusals by client address. Addresses beyond [`ACCESS_REFUSED_ADDRESSES`] count only in the
+    /// totals.
     from: BTreeMap<IpAddr, u64>,
     has_more_addresses: bool,
 }
@@ -360,7 +369,8 @@ impl RefusedTokens {
         }
     }
 
-    /// Returns a summary if the refusals justify an alarm: they are numerous, span several steps and have not stopped.
+    /// Returns a summary if the refusals justify an alarm: they are numerous, span several steps
+    /// and have not stopped.
     pub fn many(&mut self, now_ms: u64) -> Option<ManyRefused> {
         self.drop_old_steps(now_ms);
         let last_ms = self.steps.back()?.began_ms;

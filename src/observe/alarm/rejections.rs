@@ -1,4 +1,5 @@
-//! Counts recently rejected requests by cause. A single bad request raises no alarm, but a large share of them does.
+//! Counts recently rejected requests by cause. A single bad request raises no alarm, but a large
+//! share of them does.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -9,20 +10,23 @@ use ringfort_base::time::millis;
 /// Rejections are counted over this window, in steps of [`REJECTED_STEP`].
 const REJECTED_WINDOW: Duration = Duration::from_secs(60);
 const REJECTED_STEP: Duration = Duration::from_secs(5);
-/// Fewer rejections in the window raise no alarm. One device that retries every few seconds causes this many.
+/// Fewer rejections in the window raise no alarm. One device that retries every few seconds causes
+/// this many.
 const REJECTED_MIN: u64 = 20;
-/// The rejections must span this many steps, because the loss of a machine fails some requests briefly.
+/// The rejections must span this many steps, because the loss of a machine fails some requests
+/// briefly.
 const REJECTED_STEPS_MIN: usize = 3;
 /// The share of rejected requests that raises an alarm if the cluster is at fault.
 const REJECTED_CLUSTER_FAULT_PERCENT: u64 = 5;
-/// The share that raises an alarm if the clients are at fault. It is higher, because some programs routinely request
-/// missing keys.
+/// The share that raises an alarm if the clients are at fault. It is higher, because some programs
+/// routinely request missing keys.
 const REJECTED_CLIENT_FAULT_PERCENT: u64 = 50;
 /// The alarm ends after this long without a rejection. Devices retry within seconds.
 const REJECTED_CLEAR_AFTER: Duration = Duration::from_secs(15);
 /// Codes that are counted separately in each step.
 const REJECTED_CODES: usize = 8;
-/// Addresses that are counted separately for each code and step. This keeps the total below 300 KiB.
+/// Addresses that are counted separately for each code and step. This keeps the total below 300
+/// KiB.
 const REJECTED_ADDRESSES: usize = 64;
 
 /// Who is at fault.
@@ -43,7 +47,8 @@ pub struct Rejection<'t> {
     /// The bucket name from the request, not validated.
     pub bucket: Option<&'t str>,
     pub from: Option<IpAddr>,
-    /// Whether the node's request counter includes this rejection. It does not include rejected connections.
+    /// Whether the node's request counter includes this rejection. It does not include rejected
+    /// connections.
     pub counted: bool,
 }
 
@@ -84,7 +89,8 @@ pub struct ManyRejected {
     /// The most frequent code. `times` is its count.
     pub code: &'static str,
     pub times: u64,
-    /// The latest message with that code. It may quote the request, so it must not be shown unchecked.
+    /// The latest message with that code. It may quote the request, so it must not be shown
+    /// unchecked.
     pub last_message: String,
     /// The bucket name from the request with that message, not validated.
     pub bucket: Option<String>,
@@ -143,8 +149,8 @@ impl Rejections {
         }
     }
 
-    /// Returns a summary if the rejections justify an alarm: they are a large share of all requests, span several steps
-    /// and have not stopped.
+    /// Returns a summary if the rejections justify an alarm: they are a large share of all
+    /// requests, span several steps and have not stopped.
     #[must_use]
     pub fn many(&mut self, requests: u64, now_ms: u64) -> Option<ManyRejected> {
         self.advance(requests, now_ms);

@@ -1,5 +1,5 @@
-//! Advice for operators who have no shell: the console page on which to fix an alarm, and a text that replaces the
-//! commands in the alarm.
+//! Advice for operators who have no shell: the console page on which to fix an alarm, and a text
+//! that replaces the commands in the alarm.
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -30,7 +30,8 @@ const SINKS: (&str, &str) = ("/sinks", "Data › Sinks");
 const SITE: (&str, &str) = ("/site", "Machines › Second site");
 const APP: (&str, &str) = ("/application", "App");
 
-/// The console page for an alarm code, the kind of resource that has subpages there, and the advice.
+/// The console page for an alarm code, the kind of resource that has subpages there, and the
+/// advice.
 #[expect(
     clippy::too_many_lines,
     reason = "a table, and a match so that no code lacks its row"

@@ -286,7 +286,8 @@ fn a_processor_is_held_back_when_much_of_the_time_is_waited_for_and_not_by_one_l
 #[test]
 fn how_long_a_limit_holds_back_is_told_of_the_last_seconds() {
     let mut held = CpuThrottling::default();
-    // It is held back for 90 ms of each 100 from the third second to the eighth, and asked four times a second.
+    // It is held back for 90 ms of each 100 from the third second to the eighth, and asked four
+    // times a second.
     let mut told = Vec::new();
     for quarter in 0..100_u64 {
         let now_ms = 1_000 + quarter * 250;
@@ -343,7 +344,8 @@ fn refused_threads_are_told_of_for_a_minute_and_not_those_of_before() {
     );
 }
 
-/// So many requests a second over so many seconds, each from one of these addresses in turn; then it is looked.
+/// So many requests a second over so many seconds, each from one of these addresses in turn; then
+/// it is looked.
 fn refused(per_second: u64, seconds: u64, addresses: u8) -> (RefusedTokens, u64) {
     let mut refused = RefusedTokens::default();
     let mut from = (1..=addresses).cycle();

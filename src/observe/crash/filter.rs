@@ -1,4 +1,5 @@
-//! Filters crash reports by their text. A regular expression has a bounded compiled size and matches in linear time.
+//! Filters crash reports by their text. A regular expression has a bounded compiled size and
+//! matches in linear time.
 
 use regex_automata::meta;
 

@@ -1,4 +1,5 @@
-//! Counts the failures that repeat a reported one. The app's host counts them, and the report follows at intervals.
+//! Counts the failures that repeat a reported one. The app's host counts them, and the report
+//! follows at intervals.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,5 @@
-//! Derives events for scheduled data changes: a staged document version takes effect, or a source runs. No user acts at
-//! that moment, so the audit log has no entry for them.
+//! Derives events for scheduled data changes: a staged document version takes effect, or a source
+//! runs. No user acts at that moment, so the audit log has no entry for them.
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
@@ -8,7 +8,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// A source that runs every minute would fill the timeline, so its ordinary changes are reported once in this interval.
+/// A source that runs every minute would fill the timeline, so its ordinary changes are reported
+/// once in this interval.
 const SOURCE_TOLD_EVERY_MS: u64 = 3_600_000;
 
 pub fn between(before: &State, after: &State) -> Vec<Event> {
@@ -79,7 +80,8 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         }
     }
 
-    // Every node produces the same text. With its hash as the epoch, the timeline merges their reports into one entry.
+    // Every node produces the same text. With its hash as the epoch, the timeline merges their
+    // reports into one entry.
     let event = |(record, text): (AuditRecord, String)| Event {
         facts: record.into(),
         epoch: checksum::sha256_u64(&[text.as_bytes()]) | 1,
@@ -88,15 +90,16 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     changes.into_iter().map(event).collect()
 }
 
-/// Whether a run gets an event. The first change of each hour does, and so does a run that adds, changes or removes far
-/// more rows than the earlier runs of that hour.
+/// Whether a run gets an event. The first change of each hour does, and so does a run that adds,
+/// changes or removes far more rows than the earlier runs of that hour.
 fn should_report(run: &Run, earlier: &[Run]) -> bool {
     let sizes: [fn(&Run) -> u64; 3] = [
         |it| it.counts.added,
         |it| it.counts.changed,
         |it| it.counts.removed,
     ];
-    // Skip the oldest run: it may have filled the whole bucket, so it is no baseline for later runs.
+    // Skip the oldest run: it may have filled the whole bucket, so it is no baseline for later
+    // runs.
     let runs_this_hour = || {
         earlier
             .iter()

@@ -1,5 +1,6 @@
-//! Decides when to log that another machine went down, came back or left as planned. Every machine logs these lines.
-//! "Down" follows the alarm `member_down`, so a machine that is slow or starts at the same time causes no line.
+//! Decides when to log that another machine went down, came back or left as planned. Every machine
+//! logs these lines. "Down" follows the alarm `member_down`, so a machine that is slow or starts at
+//! the same time causes no line.
 
 use std::collections::BTreeMap;
 
@@ -187,7 +188,8 @@ mod tests {
                 Change::Down("It failed.".to_owned())
             ]
         );
-        // A machine that stopped for good also raises the alarm, but was already logged as stopping.
+        // A machine that stopped for good also raises the alarm, but was already logged as
+        // stopping.
         let stopping = (Status::Leaving, "said that it stops", false);
         let stopped = (Status::Gone, "said that it stops, and did", true);
         assert_eq!(

@@ -10,7 +10,8 @@ use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// The memory of a compiled regular expression, and of a search with it. Far above any typed expression, and harmless.
+/// The memory of a compiled regular expression, and of a search with it. Far above any typed
+/// expression, and harmless.
 const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
 /// Depth of parentheses in an expression.
 const LOG_REGEX_DEPTH_MAX: u32 = 32;
@@ -178,7 +179,8 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// A line as the console and `ringfort logs` show it, so that a part which was copied from there matches.
+/// A line as the console and `ringfort logs` show it, so that a part which was copied from there
+/// matches.
 fn as_shown(record: &Record) -> String {
     let fields = String::from_iter(
         record
@@ -194,7 +196,8 @@ fn as_shown(record: &Record) -> String {
     format!("{} {spans}{fields}\n{console}", record.message)
 }
 
-/// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change a word.
+/// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change
+/// a word.
 fn written_word(text: &str) -> Result<Option<meta::Regex>, SearchError> {
     let words = text
         .split(|c: char| !c.is_ascii_alphanumeric())

@@ -1,5 +1,6 @@
-//! Merges the log lines of several nodes into one page in causal order. A node that stopped its search early reports
-//! how far it got. The page ends there, so continuing from the cursor skips nothing.
+//! Merges the log lines of several nodes into one page in causal order. A node that stopped its
+//! search early reports how far it got. The page ends there, so continuing from the cursor skips
+//! nothing.
 
 use crate::logline::Record;
 use ringfort_base::sort;

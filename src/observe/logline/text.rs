@@ -1,5 +1,5 @@
-//! Makes untrusted text safe to display. It escapes characters that control a terminal, reorder a line or are
-//! invisible. It truncates long text and says so.
+//! Makes untrusted text safe to display. It escapes characters that control a terminal, reorder a
+//! line or are invisible. It truncates long text and says so.
 
 use std::fmt::Write;
 
@@ -76,7 +76,8 @@ pub fn one_line(text: &str) -> String {
     shown
 }
 
-/// Keeps line breaks, but indents the later lines by four spaces so that none looks like another record.
+/// Keeps line breaks, but indents the later lines by four spaces so that none looks like another
+/// record.
 pub fn lines(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     push(&mut shown, text, true);

@@ -1,5 +1,5 @@
-//! Groups faults and trends by their cause. A symptom is an effect of another if its component uses the other's, and
-//! their times fit. The deepest symptom leads its group.
+//! Groups faults and trends by their cause. A symptom is an effect of another if its component uses
+//! the other's, and their times fit. The deepest symptom leads its group.
 
 #[cfg(test)]
 mod tests;
@@ -38,7 +38,8 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
 
     let mut causes: Vec<Cause> = Vec::new();
     while !symptoms.is_empty() {
-        // Descend from the most informative symptom. A worker may put into its own queue, so there can be a cycle.
+        // Descend from the most informative symptom. A worker may put into its own queue, so there
+        // can be a cycle.
         let mut chain = vec![symptoms.remove(0)];
         while let Some(at) = chain
             .first()
@@ -74,7 +75,8 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     groups
 }
 
-/// Of the symptoms that could explain `effect`, the one that began nearest to it, and then has the most similar count.
+/// Of the symptoms that could explain `effect`, the one that began nearest to it, and then has the
+/// most similar count.
 fn closest_cause(
     traffic: &Traffic,
     symptoms: &[Trend],
@@ -176,7 +178,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // Keys go missing some time after the export that renews them has begun to fail, and not the other way round.
+    // Keys go missing some time after the export that renews them has begun to fail, and not the
+    // other way round.
     let is_miss = |it: &Trend| it.series.meaning() == Meaning::Missed;
     if is_miss(effect) && dependencies.fillers_of(&user).any(|it| *it == used) {
         return cause.change == FAILS;
@@ -213,14 +216,16 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on what it uses.
+    // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on
+    // what it uses.
     let handler = ResourceKind::Export.named(HANDLER);
     let through_handler = (user == Resource::APP)
         .then(|| dependencies.used_by(&handler))
         .into_iter()
         .flatten();
 
-    // A refused token never reaches the handler. A backlog builds up over time, but a call fails with its dependency.
+    // A refused token never reaches the handler. A backlog builds up over time, but a call fails
+    // with its dependency.
     is_edge
         && !effect.is_about_access()
         && dependencies
@@ -260,7 +265,8 @@ impl Cause {
             .chain(&self.beside)
     }
 
-    /// Whether something fails or is slow. Otherwise only rates have changed, which may be intended.
+    /// Whether something fails or is slow. Otherwise only rates have changed, which may be
+    /// intended.
     pub fn is_fault(&self) -> bool {
         self.symptoms().any(Trend::is_fault)
     }
@@ -309,7 +315,8 @@ impl Cause {
             suspects.extend(users.filter(|it| it.kind == ResourceKind::Task).cloned());
         }
 
-        // A server that rejects the content of a job's request may get it from the export that has put the job.
+        // A server that rejects the content of a job's request may get it from the export that has
+        // put the job.
         if let Some(server) = series
             .component()
             .filter(|_| series.kind == SERVER && ["400", "422"].contains(&&*series.detail))
@@ -326,7 +333,8 @@ impl Cause {
             );
         }
 
-        // The series of a removed bucket does not name it, so any bucket of the failing export may be the one.
+        // The series of a removed bucket does not name it, so any bucket of the failing export may
+        // be the one.
         if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
             let users = self
                 .effects
@@ -336,7 +344,8 @@ impl Cause {
             suspects.extend(used.filter(|it| ResourceKind::parse(&series.kind) == Some(it.kind)));
         }
 
-        // Among changes of rate, the lead need not be the origin. A fall at a later stage is only an effect.
+        // Among changes of rate, the lead need not be the origin. A fall at a later stage is only
+        // an effect.
         if !self.is_fault() {
             let origins = self
                 .beside
@@ -350,14 +359,16 @@ impl Cause {
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
         let (own, theirs) = (&self.lead.series, &other.lead.series);
         if other.lead.change == FAILS || (other.is_fault() && theirs.kind == SERVER) {
-            // Two failures stay apart, unless they are one refusal of one caller or show in one component.
+            // Two failures stay apart, unless they are one refusal of one caller or show in one
+            // component.
             let is_same_refusal =
                 own.is_refusal() && own.is_request() && own.result == theirs.result;
             return (is_same_refusal && own.token == theirs.token)
                 || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
         }
 
-        // When requests fail, the work that they would have caused falls, also in components that nothing links to them.
+        // When requests fail, the work that they would have caused falls, also in components that
+        // nothing links to them.
         let fails_requests = self
             .symptoms()
             .any(|it| it.change == FAILS && it.series.is_request());

@@ -1,5 +1,5 @@
-//! Which component of a site uses which: the app its handler, an export its servers, objects, buckets and documents, and
-//! a queue, task or sink its export. Nodes exchange this as JSON.
+//! Which component of a site uses which: the app its handler, an export its servers, objects,
+//! buckets and documents, and a queue, task or sink its export. Nodes exchange this as JSON.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 pub struct Dependencies {
     /// Pairs of a component and one that it uses.
     pub uses: BTreeSet<(Resource, Resource)>,
-    /// Pairs of an export and a bucket or queue that it writes without reading it. They are in `uses` too.
+    /// Pairs of an export and a bucket or queue that it writes without reading it. They are in
+    /// `uses` too.
     #[serde(default)]
     pub fills: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
@@ -20,7 +21,8 @@ pub struct Dependencies {
     pub obstacles: Vec<Obstacle>,
 }
 
-/// A state that keeps a component from working although nothing fails. It is reported only if that work has fallen off.
+/// A state that keeps a component from working although nothing fails. It is reported only if that
+/// work has fallen off.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacle {
     pub resource: Resource,
@@ -96,8 +98,8 @@ impl Dependencies {
             .any(|(user, used)| user == component || used == component)
     }
 
-    /// A component, and all that it uses during a call. The search ends at a queue, because a put does not wait for the
-    /// worker.
+    /// A component, and all that it uses during a call. The search ends at a queue, because a put
+    /// does not wait for the worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut found = BTreeSet::new();
         let mut pending = vec![component];

@@ -1,5 +1,5 @@
-//! Finds calls that fail or have slowed down. Unlike a change of rate, a failure needs no baseline, so it shows within
-//! half a minute.
+//! Finds calls that fail or have slowed down. Unlike a change of rate, a failure needs no baseline,
+//! so it shows within half a minute.
 
 use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
@@ -18,7 +18,8 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 const FAILED_TRIES_SHARE_MIN: f64 = 0.25;
 /// Fewer failures count only if they follow each other in separate steps, as with a rare task.
 const FAILURES_MIN: f64 = 5.0;
-/// A component works once it has succeeded so often that this many failures would have been expected.
+/// A component works once it has succeeded so often that this many failures would have been
+/// expected.
 const EXPECTED_FAILURES: f64 = 4.0;
 /// A fault is over when calls pause for this long, and for three times their usual interval.
 const PAUSE_S_MAX: u64 = 60;
@@ -40,7 +41,8 @@ const ALWAYS_SLOW_MS: f64 = 1000.0;
 #[derive(Debug, Default)]
 pub struct Faults {
     pub certain: Vec<Trend>,
-    /// Results that may be routine, such as a missing key. They are reported only if they explain something else.
+    /// Results that may be routine, such as a missing key. They are reported only if they explain
+    /// something else.
     pub possible: Vec<Trend>,
 }
 
@@ -102,7 +104,8 @@ fn failure(
     let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(first), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
-    // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long run.
+    // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long
+    // run.
     if first.is_request() && siblings.iter().all(|series| is_bad(series)) {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX)
@@ -125,7 +128,8 @@ fn failure(
         return None;
     }
 
-    // Name the result that is most frequent now, which may differ from the one with which the run began.
+    // Name the result that is most frequent now, which may differ from the one with which the run
+    // began.
     let latest_s = periods
         .iter()
         .filter(|it| it.failures > 0.0)
@@ -197,8 +201,9 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
     let (last, _) = failing().next()?;
     let (third_last, _) = failing().take(3).last()?;
 
-    // Judge successes by the share of the latest failures. Neither an older burst nor the successes since the last
-    // failure may dilute that share, or a fault that is over would seem to go on at a lower rate.
+    // Judge successes by the share of the latest failures. Neither an older burst nor the successes
+    // since the last failure may dilute that share, or a fault that is over would seem to go on at
+    // a lower rate.
     let latest: Period = periods.get(last..=third_last.min(last + 30))?.iter().sum();
     let newest: Period = periods.iter().skip(last).take(2).sum();
     let share = if newest.failures >= FAILURES_MIN {
@@ -207,7 +212,8 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
         latest.failed_share()
     };
 
-    // Walk back until the failures fall short of that share: the start of the run is where their surplus peaks.
+    // Walk back until the failures fall short of that share: the start of the run is where their
+    // surplus peaks.
     let mut surplus = 0.0;
     let mut peak = (0.0, None);
     let mut worked_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;

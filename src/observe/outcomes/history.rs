@@ -1,5 +1,5 @@
-//! The history of each series on one machine, in three resolutions (tiers), and the merged history of all machines.
-//! Time slots are matched by their age, so the machines' clocks need not agree.
+//! The history of each series on one machine, in three resolutions (tiers), and the merged history
+//! of all machines. Time slots are matched by their age, so the machines' clocks need not agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +18,8 @@ pub const SERIES_MAX: usize = 512;
 /// A history is sent to other nodes in this many parts, so that each part fits into a frame.
 pub const PARTS: u8 = 4;
 
-/// For each tier, the steps per slot and the number of slots. The tiers cover 30 minutes, 26 hours and 15 days.
+/// For each tier, the steps per slot and the number of slots. The tiers cover 30 minutes, 26 hours
+/// and 15 days.
 pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
 
 const VERSION: u8 = 1;
@@ -32,8 +33,8 @@ struct Slots([VecDeque<u32>; 3]);
 pub struct History {
     /// The number of the latest step.
     step: u64,
-    /// For each slot, the number of steps in which the machine was running. If that is 0, the slot's values are
-    /// unknown, not zero.
+    /// For each slot, the number of steps in which the machine was running. If that is 0, the
+    /// slot's values are unknown, not zero.
     ran: Slots,
     /// Each series with its running total and its slots, sorted by series.
     series: Vec<(Series, u64, Slots)>,
@@ -100,8 +101,8 @@ impl Slots {
 }
 
 impl History {
-    /// Records one step. If the clock was set back, or ahead by more than the history holds, the history continues
-    /// without a gap.
+    /// Records one step. If the clock was set back, or ahead by more than the history holds, the
+    /// history continues without a gap.
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps, slots)] = TIERS;
         let last = std::mem::replace(&mut self.step, step);
@@ -140,8 +141,9 @@ impl History {
             .binary_search_by(|(known, ..)| known.cmp(series))
     }
 
-    /// Returns whether another series fits, after evicting a rarely used one if necessary. A series that was in steady
-    /// use stays even if it has stopped, because the stop may be the problem to report.
+    /// Returns whether another series fits, after evicting a rarely used one if necessary. A series
+    /// that was in steady use stays even if it has stopped, because the stop may be the problem to
+    /// report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
@@ -184,7 +186,8 @@ impl History {
         codec::seal(VERSION, CONTEXT, self)
     }
 
-    /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new process.
+    /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new
+    /// process.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
         history
@@ -252,7 +255,8 @@ impl Merged {
         merged
     }
 
-    /// The points of one tier, newest first. Only completed slots in which a machine was running are used.
+    /// The points of one tier, newest first. Only completed slots in which a machine was running
+    /// are used.
     pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
         let (Some((steps, _)), Some(ran), Some(means)) =
             (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
@@ -283,15 +287,16 @@ impl Merged {
         slots.chunks_exact(slots_per_point).map(point).collect()
     }
 
-    /// The whole history of a series, newest first. Each period has the finest resolution that is available.
+    /// The whole history of a series, newest first. Each period has the finest resolution that is
+    /// available.
     pub(super) fn curve(&self, means: &Means) -> Vec<Point> {
         let mut curve = self.points(means, 0, 1);
         for tier in 1..TIERS.len() {
             let reached_s = curve.last().map_or(0, Point::began_s);
             let mut older = self.points(means, tier, 1);
             older.retain(|point| point.began_s() > reached_s);
-            // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise an event in the
-            // uncovered part would be lost.
+            // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise
+            // an event in the uncovered part would be lost.
             if let [first, _, ..] = older.as_slice() {
                 curve.retain(|point| point.age_s < first.age_s);
                 curve.extend(older);
@@ -318,10 +323,11 @@ impl Merged {
             .map(|series| (series, self.curve_of(series)))
     }
 
-    /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the summed durations,
-    /// in milliseconds.
+    /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the
+    /// summed durations, in milliseconds.
     pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
-        // After an update from a release that recorded no durations, the counts reach further back than the durations.
+        // After an update from a release that recorded no durations, the counts reach further back
+        // than the durations.
         let span_s = span_s.min(times.known_s());
         let recent = |merged: &Self| {
             mean(

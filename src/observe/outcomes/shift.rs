@@ -1,6 +1,6 @@
-//! Finds a shift: a lasting rise or fall of one series that is abrupt, statistically significant and still ongoing. A
-//! shift is ignored as ordinary if the series had a similar value in the hour before, or moved in the same way at that
-//! time of an earlier day.
+//! Finds a shift: a lasting rise or fall of one series that is abrupt, statistically significant
+//! and still ongoing. A shift is ignored as ordinary if the series had a similar value in the hour
+//! before, or moved in the same way at that time of an earlier day.
 
 use super::Measure;
 use super::history::{Means, Merged, Point, STEP_S, mean};
@@ -9,7 +9,8 @@ const FIVE_MINUTES_S: u64 = 300;
 const HOUR_S: u64 = 3600;
 pub(super) const DAY_S: u64 = 24 * HOUR_S;
 
-/// How far the time of a daily pattern may move from day to day. It allows for daylight saving time.
+/// How far the time of a daily pattern may move from day to day. It allows for daylight saving
+/// time.
 const LEEWAY_S: u64 = HOUR_S + FIVE_MINUTES_S;
 
 /// A fall must end at or below this multiple of the earlier value.
@@ -17,8 +18,8 @@ const FALL_FACTOR_MAX: f64 = 0.6;
 /// A rise must reach this multiple of the earlier value.
 const RISE_FACTOR_MIN: f64 = 3.0;
 
-/// The threshold of the G-test: five standard deviations, squared. It is high because hundreds of series are tested,
-/// each at many split points.
+/// The threshold of the G-test: five standard deviations, squared. It is high because hundreds of
+/// series are tested, each at many split points.
 const G_TEST_MIN: f64 = 25.0;
 /// The lower threshold for clients that send on a timer, whose rate hardly varies.
 const G_TEST_PERIODIC_MIN: f64 = 12.0;
@@ -26,10 +27,12 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The most points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift is no longer reported once it has lasted this many times as long as the series was in use before it.
+/// A shift is no longer reported once it has lasted this many times as long as the series was in
+/// use before it.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
-/// One resolution at which a series is examined. Rare events show only in points that span a long time.
+/// One resolution at which a series is examined. Rare events show only in points that span a long
+/// time.
 struct Scale {
     tier: usize,
     slots_per_point: usize,
@@ -108,7 +111,8 @@ pub(super) struct ShiftDetector<'m> {
     pub(super) merged: &'m Merged,
     pub(super) means: &'m Means,
     pub(super) measure: Measure,
-    /// How long the series has been in use. Older points are ignored, because their zeros are no baseline.
+    /// How long the series has been in use. Older points are ignored, because their zeros are no
+    /// baseline.
     pub(super) active_s: u64,
 }
 
@@ -125,7 +129,8 @@ impl ShiftDetector<'_> {
     pub(super) fn shift(&self, direction: Direction) -> Option<Shift> {
         let at_scale = |scale: &Scale| {
             let points = self.points(scale.tier, scale.slots_per_point);
-            // Try the earliest split first, so that the finding names the true beginning of the shift.
+            // Try the earliest split first, so that the finding names the true beginning of the
+            // shift.
             let shift = (scale.after_min..points.len())
                 .rev()
                 .find_map(|at| self.split(&points, at, scale, direction))?;
@@ -144,7 +149,8 @@ impl ShiftDetector<'_> {
         points
     }
 
-    /// Compares the newest `at` points with earlier ones. Up to two points between them may hold the change itself.
+    /// Compares the newest `at` points with earlier ones. Up to two points between them may hold
+    /// the change itself.
     fn split(
         &self,
         points: &[Point],
@@ -174,8 +180,8 @@ impl ShiftDetector<'_> {
             let is_shift = self.is_large(&shift)
                 && self.is_significant(&shift, before)
                 && after.iter().all(|it| direction.has_gap(usual, it.value));
-            // Leave the first points after the split out of the new mean. They may lie in the transition, and would
-            // make a complete stop look like a fall.
+            // Leave the first points after the split out of the new mean. They may lie in the
+            // transition, and would make a complete stop look like a fall.
             is_shift.then(|| Shift {
                 now: mean(after.iter().take(at - 1 - at / 4)),
                 ..shift
@@ -198,8 +204,8 @@ impl ShiftDetector<'_> {
             return exceeds_noise(variance);
         }
 
-        // The G-test compares two rates of independent events. Requests on a timer vary far less, so they get a lower
-        // threshold.
+        // The G-test compares two rates of independent events. Requests on a timer vary far less,
+        // so they get a lower threshold.
         let sides = [(shift.before, shift.before_s), (shift.now, shift.age_s)]
             .map(|(rate, s)| (rate, (s / STEP_S) as f64));
         let [(_, steps_before), (_, steps_after)] = sides;
@@ -248,8 +254,8 @@ impl ShiftDetector<'_> {
         }
     }
 
-    /// Whether the series was in use for long enough before the shift. This ignores the end of a short job on a
-    /// long-running cluster.
+    /// Whether the series was in use for long enough before the shift. This ignores the end of a
+    /// short job on a long-running cluster.
     fn is_established(&self, shift: &Shift) -> bool {
         let active_before_s = self.active_s.saturating_sub(shift.age_s);
         let known_s = self.merged.known_s().saturating_sub(shift.age_s);
@@ -257,7 +263,8 @@ impl ShiftDetector<'_> {
             && (shift.direction == Direction::Up || active_before_s >= HOUR_S.min(known_s / 4))
     }
 
-    /// Whether the shift still holds. Coarse points lag, so this checks the last minute and the last half hour.
+    /// Whether the shift still holds. Coarse points lag, so this checks the last minute and the
+    /// last half hour.
     fn is_ongoing(&self, shift: &Shift) -> bool {
         let latest = self.merged.points(self.means, 0, 1);
         [6, latest.len()]
@@ -279,8 +286,8 @@ impl ShiftDetector<'_> {
         let hours = self.points(2, 1);
         let has_yesterday =
             around(&minutes, DAY_S + shift.age_s).any(|it| shift.resembles_baseline(it));
-        // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept such weak evidence
-        // only if yesterday is not comparable, as on a Monday.
+        // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept
+        // such weak evidence only if yesterday is not comparable, as on a Monday.
         let slot_s = if has_yesterday {
             FIVE_MINUTES_S
         } else {
@@ -298,13 +305,14 @@ impl ShiftDetector<'_> {
                 .any(recurred_on)
     }
 
-    /// Compares the last day with the same day a week ago. This covers a series that is idle at night or on weekends,
-    /// and so has no steady baseline.
+    /// Compares the last day with the same day a week ago. This covers a series that is idle at
+    /// night or on weekends, and so has no steady baseline.
     fn against_last_week(&self, direction: Direction) -> Option<Shift> {
         const WEEK: usize = 7 * 24;
         let hours = self.points(2, 1);
 
-        // The two windows differ in length, so that a nightly job at their edge counts in favour of "no change".
+        // The two windows differ in length, so that a nightly job at their edge counts in favour of
+        // "no change".
         let (recent, earlier) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {
@@ -378,7 +386,8 @@ impl Shift {
         (value - self.before) / (self.now - self.before)
     }
 
-    /// Whether the series already stayed near its new value for some time in the hour before the shift.
+    /// Whether the series already stayed near its new value for some time in the hour before the
+    /// shift.
     fn has_precedent(&self, points: &[Point]) -> bool {
         let from_s = self.age_s + self.uncertainty_s;
         let earlier = points
@@ -389,7 +398,8 @@ impl Shift {
             return false;
         };
 
-        // Require a long window, so that a normal gap between rare events does not count as an earlier stop.
+        // Require a long window, so that a normal gap between rare events does not count as an
+        // earlier stop.
         let needed_s = (self.age_s / 2).min(self.before_s);
         let count = usize::try_from(needed_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)
@@ -399,7 +409,8 @@ impl Shift {
             .any(|window| self.progress(mean(window)) >= 0.6 * visible_share(self.age_s, span_s))
     }
 
-    /// Whether the series is back where it has been most of the time, as after an outage or a burst.
+    /// Whether the series is back where it has been most of the time, as after an outage or a
+    /// burst.
     fn is_back_to_normal(&self, hours: &[Point]) -> bool {
         let earlier = hours.iter().filter(|it| it.age_s >= self.age_s);
         2 * earlier

@@ -1,4 +1,5 @@
-//! Sums series into curves of calls, failures and durations. Charts and the search for faults both read these.
+//! Sums series into curves of calls, failures and durations. Charts and the search for faults both
+//! read these.
 
 use std::iter::Sum;
 
@@ -11,7 +12,8 @@ pub struct Traffic {
     pub counts: Merged,
     /// The summed durations of each series, in milliseconds.
     pub times: Merged,
-    /// How far back all machines have recorded durations. One that ran an older release has counts without them.
+    /// How far back all machines have recorded durations. One that ran an older release has counts
+    /// without them.
     pub timed_s: u64,
 }
 

@@ -1,5 +1,5 @@
-//! Chooses the lasting changes that matter to support staff, and describes each in a sentence. Improvements, such as
-//! fewer failures, are left out.
+//! Chooses the lasting changes that matter to support staff, and describes each in a sentence.
+//! Improvements, such as fewer failures, are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,22 @@ use super::{JOB_TAKES, Meaning, Measure, Series};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerName, Resource};
 
-/// If more tokens than this use one object, a fall for a single token is not reported. Each token then probably belongs
-/// to one device, which may just be switched off.
+/// If more tokens than this use one object, a fall for a single token is not reported. Each token
+/// then probably belongs to one device, which may just be switched off.
 const TOKENS_WATCHED_MAX: usize = 3;
 
-/// The fewest failures that count as a flood, in which a large share of the requests gets the same bad result.
+/// The fewest failures that count as a flood, in which a large share of the requests gets the same
+/// bad result.
 const FAILURES_MIN: f64 = 20.0;
-/// The fewest misses that count as a flood. The threshold is higher, because misses are often normal.
+/// The fewest misses that count as a flood. The threshold is higher, because misses are often
+/// normal.
 const MISSES_MIN: f64 = 60.0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
-    /// `rose`, `began`, `fell`, `stopped`, `floods` for a result that most requests get, `fails` or `slowed`.
+    /// `rose`, `began`, `fell`, `stopped`, `floods` for a result that most requests get, `fails` or
+    /// `slowed`.
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
@@ -39,7 +42,8 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(merged, &trends));
 
-    // A new kind of success is reported only if another kind has fallen, as when redirects get a new target.
+    // A new kind of success is reported only if another kind has fallen, as when redirects get a
+    // new target.
     let fallen: Vec<Series> = trends
         .iter()
         .filter(|it| it.is_fall())
@@ -87,8 +91,8 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
         measure: series.measure,
         active_s,
     };
-    // The zeros before a backlog's first entry are a valid baseline. For a result, the baseline begins only with the
-    // first request.
+    // The zeros before a backlog's first entry are a valid baseline. For a result, the baseline
+    // begins only with the first request.
     let in_use_s = if meaning == Meaning::Backlog {
         merged.known_s()
     } else {
@@ -147,8 +151,8 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
         })
 }
 
-/// Finds trends that show only in the sum over all callers: many callers stop, or a new caller sends more than all
-/// others.
+/// Finds trends that show only in the sum over all callers: many callers stop, or a new caller
+/// sends more than all others.
 fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
     let without_caller = |series: &Series| Series {
         token: String::new(),
@@ -200,14 +204,15 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
     sums.into_iter().filter_map(trend).collect()
 }
 
-/// Finds a failure or a miss that a large share of the requests gets. This needs no shift, so it also finds clients
-/// that have failed from their first request on.
+/// Finds a failure or a miss that a large share of the requests gets. This needs no shift, so it
+/// also finds clients that have failed from their first request on.
 fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option<Trend> {
     let (share_min, count_min) = match series.meaning() {
         // A client that tries to create a key before it updates it fails every second write.
         Meaning::Failed if series.result == "condition_failed" => (0.6, FAILURES_MIN),
         Meaning::Failed => (0.45, FAILURES_MIN),
-        // Misses that began more than a day ago count as normal polling for an item that is seldom there.
+        // Misses that began more than a day ago count as normal polling for an item that is seldom
+        // there.
         Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
         Meaning::Missed
         | Meaning::Backlog

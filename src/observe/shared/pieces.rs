@@ -2,7 +2,8 @@
 
 use crate::shared::{Id, Kind, Piece};
 
-/// The pieces that no feature owns, by kind. A feature describes its own in `Subsystem::shared_state`.
+/// The pieces that no feature owns, by kind. A feature describes its own in
+/// `Subsystem::shared_state`.
 pub const PIECES: &[Piece] = &[
     Piece {
         id: Id::Identity,

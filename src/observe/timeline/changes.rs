@@ -1,4 +1,5 @@
-//! Decides which audit entries belong in the timeline, and which events and problems each can cause.
+//! Decides which audit entries belong in the timeline, and which events and problems each can
+//! cause.
 
 use super::Entry;
 use crate::event::Kind;
@@ -23,8 +24,8 @@ pub enum Impact {
 #[derive(Debug, Clone, Copy)]
 pub struct Effects {
     pub impact: Impact,
-    /// The action can remove data or access. Removing a machine does not count, because the bundle's report lists that
-    /// separately.
+    /// The action can remove data or access. Removing a machine does not count, because the
+    /// bundle's report lists that separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     events: &'static [Kind],
@@ -101,8 +102,8 @@ impl Effects {
     }
 }
 
-/// Finds a resource that `change` has altered and that the problem is about. `code` is the problem's alarm, if it
-/// has one.
+/// Finds a resource that `change` has altered and that the problem is about. `code` is the
+/// problem's alarm, if it has one.
 pub fn shared_resource(
     change: &EventFacts,
     problem: &[Resource],

@@ -1,17 +1,19 @@
-//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so anyone who kept
-//! a later hash can detect a changed or missing entry. The log is part of the control state. The caller supplies text
-//! and time.
+//! The audit log records who changed what, in order. Each entry includes the hash of the one
+//! before, so anyone who kept a later hash can detect a changed or missing entry. The log is part
+//! of the control state. The caller supplies text and time.
 //!
-//! Three chains share this form: see [`Chain`]. Each has its own numbers, hashes and bound, so that neither sign-ins can
-//! push out changes, nor ordinary changes the privileged ones. A chain drops its oldest entries, and
-//! keeps the number and hash of the last dropped one as its anchor. No entry after the anchor is missing.
+//! Three chains share this form: see [`Chain`]. Each has its own numbers, hashes and bound, so that
+//! neither sign-ins can push out changes, nor ordinary changes the privileged ones. A chain drops
+//! its oldest entries, and keeps the number and hash of the last dropped one as its anchor. No
+//! entry after the anchor is missing.
 //!
 //! ```text
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text. The hash
-//! does not cover the [`AuditRecord`], so that older releases and exported chains still verify.
+//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an
+//! empty text. The hash does not cover the [`AuditRecord`], so that older releases and exported
+//! chains still verify.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -28,8 +30,8 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// Entries kept in each chain, about 3 MiB on every node. Older ones are in backups, and in the logs while those are
-/// kept.
+/// Entries kept in each chain, about 3 MiB on every node. Older ones are in backups, and in the
+/// logs while those are kept.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author authenticated. Stored: variants are appended, never reordered.
@@ -77,8 +79,8 @@ pub struct Entry {
     pub outcome: Outcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The typed form of `what`. It is stored separately, because the stored form of an entry cannot gain a field; see
-    /// [`Log::records`].
+    /// The typed form of `what`. It is stored separately, because the stored form of an entry
+    /// cannot gain a field; see [`Log::records`].
     #[serde(skip)]
     pub record: AuditRecord,
     /// The entry was written without a record, so [`migrate::audit`] has derived one from its text.
@@ -138,7 +140,8 @@ pub enum Chain {
     All,
     /// Only the changes of access, such as users, tokens and scopes.
     Access,
-    /// Sign-ins, sign-outs, and whatever those do who may only read. Before format level 4, these were in [`Self::All`].
+    /// Sign-ins, sign-outs, and whatever those do who may only read. Before format level 4, these
+    /// were in [`Self::All`].
     Sessions,
 }
 
@@ -258,7 +261,8 @@ impl Log {
         }
     }
 
-    /// The entries' records by sequence number. The control state stores them in a section of its own.
+    /// The entries' records by sequence number. The control state stores them in a section of its
+    /// own.
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries()
             .filter(|entry| !entry.is_derived)
@@ -278,8 +282,8 @@ impl Log {
 
     fn append(&mut self, entry: Entry) {
         match self.chunks.last_mut() {
-            // Chunks begin at the same sequence numbers on every node, so that logs with the same entries compare
-            // equal.
+            // Chunks begin at the same sequence numbers on every node, so that logs with the same
+            // entries compare equal.
             Some(chunk) if !entry.seq.is_multiple_of(CHUNK_ENTRIES) => {
                 Arc::make_mut(chunk).push(entry)
             }
@@ -361,7 +365,8 @@ impl AuditEntryView {
         }
     }
 
-    /// Whether this entry's hash is correct and it directly follows the entry with this number and hash.
+    /// Whether this entry's hash is correct and it directly follows the entry with this number and
+    /// hash.
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(previous) = codec::from_hex::<32>(&self.prev) else {
             return false;

@@ -1,4 +1,5 @@
-//! Reads the subject, issuer and validity of a certificate (X.509, RFC 5280). TLS verifies the signatures.
+//! Reads the subject, issuer and validity of a certificate (X.509, RFC 5280). TLS verifies the
+//! signatures.
 
 use core::net::{IpAddr, Ipv6Addr};
 
@@ -7,8 +8,8 @@ use x509_parser::time::ASN1Time;
 
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The suffix of the name in a node's peer certificate. No certificate for devices has only such a name, and unlike
-/// peer certificates none is valid for client authentication.
+/// The suffix of the name in a node's peer certificate. No certificate for devices has only such a
+/// name, and unlike peer certificates none is valid for client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.

@@ -1,4 +1,5 @@
-//! A credential identifies the token or session of a request, so that a long request can be checked again.
+//! A credential identifies the token or session of a request, so that a long request can be checked
+//! again.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! A fleet gives each of its devices a part of the data by the device's id. This decides which keys an id reaches.
+//! A fleet gives each of its devices a part of the data by the device's id. This decides which keys
+//! an id reaches.
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ pub enum PublicKey {
     P256(Vec<u8>),
 }
 
-/// `config/{id}/` is a prefix, `online/{id}` is one key, and `firmware/stable/` is the same for all devices.
+/// `config/{id}/` is a prefix, `online/{id}` is one key, and `firmware/stable/` is the same for all
+/// devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
     /// The bucket and the text before the id.
@@ -74,8 +76,8 @@ pub struct Device {
     pub definition: Arc<Definition>,
 }
 
-/// A slash ends the id in every pattern, so an id without one reaches no key of another id. The error does not repeat
-/// the id.
+/// A slash ends the id in every pattern, so an id without one reaches no key of another id. The
+/// error does not repeat the id.
 pub fn check_id(id: &str) -> Result<(), String> {
     let is_good = (1..=ID_BYTES_MAX).contains(&id.len())
         && !id.contains(|c: char| c == '/' || c.is_control());
@@ -186,7 +188,8 @@ impl Pattern {
             })
     }
 
-    /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in `data/{id}/` and `data/site/{id}/`.
+    /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in
+    /// `data/{id}/` and `data/site/{id}/`.
     pub fn could_enter(&self, other: &Self) -> bool {
         self.has_id()
             && self.head != other.head
@@ -298,8 +301,9 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Counts requests if the device is within its rate, or else returns the seconds to wait. Refused requests cost
-    /// nothing. A batch may overdraw the burst, or a large one could never pass.
+    /// Counts requests if the device is within its rate, or else returns the seconds to wait.
+    /// Refused requests cost nothing. A batch may overdraw the burst, or a large one could never
+    /// pass.
     pub fn admit(&mut self, requests: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(over_us) = self.paid_until_us.checked_sub(now_us + BURST_US) {
             return Err(over_us / 1_000_000 + 1);
@@ -331,8 +335,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Counts bytes unless the device has used up an hour's volume, or else returns the seconds to wait. The last write
-    /// may overdraw it.
+    /// Counts bytes unless the device has used up an hour's volume, or else returns the seconds to
+    /// wait. The last write may overdraw it.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let per_hour = u128::from(bytes_per_hour.max(1));
         self.level = self
@@ -346,7 +350,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Counts bytes that are written already. The debt is limited, so that it locks the device out for an hour at most.
+    /// Counts bytes that are written already. The debt is limited, so that it locks the device out
+    /// for an hour at most.
     pub fn overdraw(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         let _only_drains = self.admit(0, bytes_per_hour, now_ms);
         let level_max = self.level.max(2 * u128::from(bytes_per_hour) * HOUR_MS);

@@ -1,8 +1,9 @@
-//! An invite or sign-in link is valid only while its maker, the admin who created it, is still an admin and still has
-//! the same token or password.
+//! An invite or sign-in link is valid only while its maker, the admin who created it, is still an
+//! admin and still has the same token or password.
 //!
-//! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
-//! maker, and its record has the stamp: a fingerprint of the maker's credential.
+//! The stored form of an invite has no field for its maker. The audit entry that is committed with
+//! the invite names the maker, and its record has the stamp: a fingerprint of the maker's
+//! credential.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::access::audit::{Outcome, Via};
@@ -69,16 +70,16 @@ impl IssuingAdmin {
     }
 }
 
-/// Whether an unused invite is revoked because its maker has lost access. An invite whose maker is unknown counts as
-/// revoked.
+/// Whether an unused invite is revoked because its maker has lost access. An invite whose maker is
+/// unknown counts as revoked.
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
         && !IssuingAdmin::of_invite(state, invite)
             .is_some_and(|maker| maker.still_authorizes(state, now_ms))
 }
 
-/// Whether the maker of the open invite for a second site can no longer reach the data that it shares. An invite whose
-/// maker is unknown counts as revoked.
+/// Whether the maker of the open invite for a second site can no longer reach the data that it
+/// shares. An invite whose maker is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let is_invite = |record: &AuditRecord| {
         record.action == AuditAction::Grant && record.resources == [Resource::SITE]
@@ -135,7 +136,8 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Strin
                 .users
                 .get(name)
                 .filter(|user| Need::Admin.met_by(&user.scopes))?;
-            // The hash contains a random salt, so a reader of the audit cannot test passwords against the stamp.
+            // The hash contains a random salt, so a reader of the audit cannot test passwords
+            // against the stamp.
             let basis = sign_on::basis_of_rights(state, user);
             Some(digest(&[
                 user.password_hash.as_bytes(),

@@ -1,6 +1,6 @@
-//! Rejects passwords that are easy to guess: common ones, patterns, and those that repeat public facts (NIST SP 800-63B
-//! §3.1.1.2, ASVS 6.2.4). Digits, marks and look-alikes do not disguise a common one. Length counts; there are no
-//! composition rules.
+//! Rejects passwords that are easy to guess: common ones, patterns, and those that repeat public
+//! facts (NIST SP 800-63B §3.1.1.2, ASVS 6.2.4). Digits, marks and look-alikes do not disguise a
+//! common one. Length counts; there are no composition rules.
 
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 

@@ -8,17 +8,17 @@ use crate::access::scope::Scope;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
-/// The total bytes of a token's areas: enough for one bucket with the longest prefix, and small enough that all tokens
-/// fit the control state.
+/// The total bytes of a token's areas: enough for one bucket with the longest prefix, and small
+/// enough that all tokens fit the control state.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// Prefixes that mark a name as something other than a bucket. No bucket has a colon, so a release that does not know
-/// them grants nothing.
+/// Prefixes that mark a name as something other than a bucket. No bucket has a colon, so a release
+/// that does not know them grants nothing.
 pub const DOCUMENT: &str = "document:";
 pub const SINK: &str = "sink:";
 
-/// A bucket, or its keys with a prefix, written like a key's path: `readings/site-7/`. It can also be one document or
-/// one sink.
+/// A bucket, or its keys with a prefix, written like a key's path: `readings/site-7/`. It can also
+/// be one document or one sink.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Area {
     /// A bucket's name, `document:NAME` or `sink:NAME`.
@@ -77,7 +77,8 @@ impl Area {
             .unwrap_or(Subject::Bucket(&self.bucket))
     }
 
-    /// Whether the area contains every key of `bucket` that begins with `start`. For a single key, pass the key.
+    /// Whether the area contains every key of `bucket` that begins with `start`. For a single key,
+    /// pass the key.
     pub fn covers(&self, bucket: &str, start: &[u8]) -> bool {
         self.bucket == bucket && start.starts_with(self.prefix.as_bytes())
     }
@@ -169,9 +170,9 @@ impl From<Vec<Scope>> for Rights {
     }
 }
 
-/// The stored and sent form of [`Rights`]. Tokens from before areas existed have scopes here, with the same numbers. A
-/// release that does not know areas fails to read a limited token, instead of letting it reach everything. Variants are
-/// appended, never reordered.
+/// The stored and sent form of [`Rights`]. Tokens from before areas existed have scopes here, with
+/// the same numbers. A release that does not know areas fails to read a limited token, instead of
+/// letting it reach everything. Variants are appended, never reordered.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,

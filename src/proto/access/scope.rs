@@ -1,4 +1,5 @@
-//! Scopes define what a token may do. A scope allows only what it names, and everything else is denied.
+//! Scopes define what a token may do. A scope allows only what it names, and everything else is
+//! denied.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -84,7 +85,8 @@ impl Scope {
         }
     }
 
-    /// Whether it opens only the app's pages. No token may have it, because the app would not know who calls.
+    /// Whether it opens only the app's pages. No token may have it, because the app would not know
+    /// who calls.
     pub fn is_for_pages(self) -> bool {
         matches!(self, Self::App | Self::AppRead)
     }

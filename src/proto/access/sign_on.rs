@@ -1,4 +1,5 @@
-//! How a person of an OpenID provider becomes a user: which scopes their groups give, and what they are called.
+//! How a person of an OpenID provider becomes a user: which scopes their groups give, and what they
+//! are called.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +50,8 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
 
 const PROVIDER_SETTINGS: [&str; 4] = ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
 
-/// Whether a change of the settings may take rights from people who have signed in through the provider.
+/// Whether a change of the settings may take rights from people who have signed in through the
+/// provider.
 pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
     let grants =
         |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
@@ -63,8 +65,9 @@ pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
             .any(|key| old.get(*key) != new.get(*key))
 }
 
-/// The settings from which a user of the provider has its scopes. Its stored scopes are as old as its last sign-in, so
-/// a link or an invite that relies on them is bound to this. Empty for other users.
+/// The settings from which a user of the provider has its scopes. Its stored scopes are as old as
+/// its last sign-in, so a link or an invite that relies on them is bound to this. Empty for other
+/// users.
 pub fn basis_of_rights(state: &State, user: &User) -> String {
     if !user.is_of_provider() || state.level() < Level::FOUR {
         return String::new();
@@ -82,8 +85,8 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// The groups that the app sees: those that a grant names. All others stay at the provider, because a person may have
-/// hundreds. Empty unless a grant opens the app's pages.
+/// The groups that the app sees: those that a grant names. All others stay at the provider, because
+/// a person may have hundreds. Empty unless a grant opens the app's pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants
@@ -94,7 +97,8 @@ pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> 
         .collect()
 }
 
-/// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no names.
+/// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no
+/// names.
 pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
     let found = claims.get(claim).or_else(|| {
         claim
@@ -102,7 +106,8 @@ pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
             .try_fold(claims, |inner, name| inner.get(name))
     })?;
 
-    // Zitadel maps each role to the organisations that grant it. A key with a value such as `false` grants nothing.
+    // Zitadel maps each role to the organisations that grant it. A key with a value such as `false`
+    // grants nothing.
     if let Some(roles) = found.as_object() {
         return roles
             .iter()
@@ -177,7 +182,8 @@ pub fn is_editable(claim: &str) -> bool {
     .contains(&claim)
 }
 
-/// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose their other claims.
+/// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose
+/// their other claims.
 pub fn mark(issuer: &str, subject: &str) -> String {
     format!(
         "{MARK}{}",
@@ -190,7 +196,8 @@ pub fn mark(issuer: &str, subject: &str) -> String {
 }
 
 impl User {
-    /// Identifies the user to the app. It survives a restore, and a later user of the same name gets another.
+    /// Identifies the user to the app. It survives a restore, and a later user of the same name
+    /// gets another.
     pub fn id(&self, name: &str) -> String {
         let hash = if self.is_of_provider() {
             checksum::sha256(&[self.password_hash.as_bytes()])

@@ -1,8 +1,8 @@
-//! The throttle slows down guessing. After a few free failures, each failure costs a wait that doubles up to a cap. No
-//! lockout outlasts the cap, and a quiet period clears the record.
+//! The throttle slows down guessing. After a few free failures, each failure costs a wait that
+//! doubles up to a cap. No lockout outlasts the cap, and a quiet period clears the record.
 //!
-//! An attempt counts as a failure before it runs, so parallel attempts cost as much as serial ones. The throttle takes
-//! it back if it succeeds or never runs.
+//! An attempt counts as a failure before it runs, so parallel attempts cost as much as serial ones.
+//! The throttle takes it back if it succeeds or never runs.
 //!
 //! Keys are hashes, so their size is fixed. Time is in milliseconds of any steady clock.
 
@@ -71,8 +71,8 @@ impl Throttle {
         }
     }
 
-    /// Counts an attempt as failed under all of these keys. If any must wait, counts nothing and returns the longest
-    /// wait.
+    /// Counts an attempt as failed under all of these keys. If any must wait, counts nothing and
+    /// returns the longest wait.
     pub fn begin(&mut self, keys: &[(Key, Rule)], now_ms: u64) -> Result<(), Wait> {
         let wait =
             |(key, _): &(Key, Rule)| self.record(key, now_ms).map(|record| record.free_at_ms);

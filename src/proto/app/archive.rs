@@ -1,13 +1,14 @@
-//! The older `once` keys of a busy object. Each call rewrites the object's row, so the row keeps only a few keys. The
-//! others move to an archive: a strong key of an internal bucket, in the row's partition, which is rewritten once in
-//! [`ROW_CALLS_MAX`] calls.
+//! The older `once` keys of a busy object. Each call rewrites the object's row, so the row keeps
+//! only a few keys. The others move to an archive: a strong key of an internal bucket, in the row's
+//! partition, which is rewritten once in [`ROW_CALLS_MAX`] calls.
 //!
 //! 1. Before its commit, a turn reads the archive.
 //! 2. After its response, it writes the archive with the row's calls, under the ETag of step 1.
 //! 3. It writes the row without these calls, and with the archive's new ETag.
 //!
-//! An archive thus holds only committed calls, and all that the row has dropped. So any version from the one that the
-//! row names onwards serves a lookup, and a turn may stop between any two steps.
+//! An archive thus holds only committed calls, and all that the row has dropped. So any version
+//! from the one that the row names onwards serves a lookup, and a turn may stop between any two
+//! steps.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -23,8 +24,9 @@ use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
-/// The calls that a row collects before they move. With fewer the archive is rewritten too often, and with more the row
-/// grows too large. It exceeds the sixteen calls that every object keeps, so an idle object has no archive.
+/// The calls that a row collects before they move. With fewer the archive is rewritten too often,
+/// and with more the row grows too large. It exceeds the sixteen calls that every object keeps, so
+/// an idle object has no archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
@@ -34,7 +36,8 @@ pub fn archives_bucket(objects: BucketId) -> String {
     format!("~once.{}", objects.0)
 }
 
-/// The key of a row's archive. `None` for an id of the greatest length, whose row keeps all its calls.
+/// The key of a row's archive. `None` for an id of the greatest length, whose row keeps all its
+/// calls.
 pub fn archive_key(row: &IndexKey) -> Option<Key> {
     Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
 }
@@ -169,7 +172,8 @@ impl Archive {
         })
     }
 
-    /// The archived calls, the newest first. An archive that the row does not refer to may be that of a deleted row.
+    /// The archived calls, the newest first. An archive that the row does not refer to may be that
+    /// of a deleted row.
     fn calls(&self, row: &Row) -> Result<Vec<Call<'_>>, DecodeError> {
         let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
             return Ok(Vec::new());

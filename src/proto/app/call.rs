@@ -1,5 +1,5 @@
-//! The request that forwards a stored object's call to its first owner (the first live node among its key's replicas),
-//! and the response. Variants are appended, never reordered.
+//! The request that forwards a stored object's call to its first owner (the first live node among
+//! its key's replicas), and the response. Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! How an object remembers a call with a `once` key. The key belongs to its caller and its argument.
+//! How an object remembers a call with a `once` key. The key belongs to its caller and its
+//! argument.
 //!
 //! ```text
 //! #KEY(16)ARGUMENT(8)   hashes in base64url: of method, caller and key; of the argument

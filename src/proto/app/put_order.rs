@@ -1,11 +1,14 @@
-//! Keeps a late `me.put` from replacing a newer value. Any node may deliver a put, several times and at any later moment.
+//! Keeps a late `me.put` from replacing a newer value. Any node may deliver a put, several times
+//! and at any later moment.
 //!
-//! A put is written on the condition that its key has nothing as new as its commit. Usually that holds. Otherwise:
-//! - If the put comes from an earlier turn and the key has changed since the commit, the put has been superseded. The
-//!   value of an earlier put in the same row is no such change, because its stamp may be that of its late delivery.
-//! - Else the key's stamp says nothing: it may be from the same millisecond, or from a wrong clock. The driver reads the
-//!   key, then checks that the object's row is unchanged, and replaces what it has read. No later put of the object can
-//!   have been among that.
+//! A put is written on the condition that its key has nothing as new as its commit. Usually that
+//! holds. Otherwise:
+//! - If the put comes from an earlier turn and the key has changed since the commit, the put has
+//!   been superseded. The value of an earlier put in the same row is no such change, because its
+//!   stamp may be that of its late delivery.
+//! - Else the key's stamp says nothing: it may be from the same millisecond, or from a wrong clock.
+//!   The driver reads the key, then checks that the object's row is unchanged, and replaces what it
+//!   has read. No later put of the object can have been among that.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,18 +19,21 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Commit {
-    /// The id that the put's bucket had. A restore gives it another, and new stamps to its old values.
+    /// The id that the put's bucket had. A restore gives it another, and new stamps to its old
+    /// values.
     pub bucket: BucketId,
     pub stamp: Stamp,
 }
 
 impl Commit {
-    /// Whether its stamp can be compared with those in this bucket. `restored_ms` is the last restore of the whole site.
+    /// Whether its stamp can be compared with those in this bucket. `restored_ms` is the last
+    /// restore of the whole site.
     pub fn is_comparable(self, bucket: BucketId, restored_ms: u64) -> bool {
         self.bucket == bucket && self.stamp >= Stamp::after(restored_ms, None)
     }
 
-    /// Whether a version was written after the commit, or is the put itself. One from the future is neither.
+    /// Whether a version was written after the commit, or is the put itself. One from the future is
+    /// neither.
     pub fn is_superseded_by(self, version: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version)
     }

@@ -1,5 +1,5 @@
-//! The row of a stored object: one value in a strong bucket. It is JSON, so queries, exports and backups need nothing
-//! special.
+//! The row of a stored object: one value in a strong bucket. It is JSON, so queries, exports and
+//! backups need nothing special.
 
 use std::collections::BTreeSet;
 
@@ -13,32 +13,36 @@ use crate::queue::options::JobOptions;
 
 /// The index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
-/// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an underscore.
+/// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an
+/// underscore.
 pub const STUCK_ALARM: &str = "_stuck";
 const STUCK_AFTER_TRIES: u32 = 4;
-/// To detect repeats, an object remembers at least this many calls with an idempotency key (`once`). It keeps more if
-/// they are younger than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
+/// To detect repeats, an object remembers at least this many calls with an idempotency key
+/// (`once`). It keeps more if they are younger than [`DEDUP_WINDOW_MS`] and fit into
+/// [`DEDUP_BYTES_MAX`].
 const DEDUP_ENTRIES_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// When the age of a remembered call is computed, each gap between two calls counts as at most this long. Otherwise an
-/// outage, a restore or a clock jump would make an object forget the very calls that are about to be retried.
+/// When the age of a remembered call is computed, each gap between two calls counts as at most this
+/// long. Otherwise an outage, a restore or a clock jump would make an object forget the very calls
+/// that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_OVERHEAD_BYTES: usize = 40;
 /// How long a removed object remembers its calls.
 const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
-/// How long the node that has committed puts has to deliver them, before the row becomes due and a timer retries.
+/// How long the node that has committed puts has to deliver them, before the row becomes due and a
+/// timer retries.
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery. It is short, because an object is not notified when a full job group
-/// has room again.
+/// The longest back-off after a failed delivery. It is short, because an object is not notified
+/// when a full job group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
 
-/// The stored form of an object. Times are milliseconds since 1970. An unknown field is an error, because writing the
-/// row back would drop it.
+/// The stored form of an object. Times are milliseconds since 1970. An unknown field is an error,
+/// because writing the row back would drop it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
@@ -53,8 +57,8 @@ pub struct Row {
     pub state: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
-    /// The seed for the ids of the jobs that the next timer enqueues, so that they get the same ids if a restore
-    /// repeats the timer.
+    /// The seed for the ids of the jobs that the next timer enqueues, so that they get the same ids
+    /// if a restore repeats the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<Tag>,
     /// The outbox: puts that are committed, but may not have been delivered yet.
@@ -70,7 +74,8 @@ pub struct Row {
     pub failure: Option<TimerFailure>,
 }
 
-/// A write to a bucket or queue that a method has requested. It is committed with the row, and delivered afterwards.
+/// A write to a bucket or queue that a method has requested. It is committed with the row, and
+/// delivered afterwards.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Put {
@@ -197,7 +202,8 @@ impl Row {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be deleted.
+    /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be
+    /// deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let is_needed = self.state.is_some()
             || !self.out.is_empty()
@@ -222,7 +228,8 @@ impl Row {
         }
         match (self.done.last(), &self.archive) {
             (Some(last), _) => Some(last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS)),
-            // A turn deletes an expired archive after its write. The next timer is needed only if that fails.
+            // A turn deletes an expired archive after its write. The next timer is needed only if
+            // that fails.
             (None, Some(archive)) => Some(
                 archive
                     .at

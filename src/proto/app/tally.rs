@@ -7,7 +7,8 @@ const FAILURES_MAX: u64 = 10;
 /// A failure rate of up to one in this many calls is tolerated.
 const CALLS_PER_FAILURE: u64 = 50;
 
-/// Who sent a set of calls: nobody, exactly one device, or `Others` for several devices or any other caller.
+/// Who sent a set of calls: nobody, exactly one device, or `Others` for several devices or any
+/// other caller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Senders {
     #[default]
@@ -54,7 +55,8 @@ impl Tally {
         }
     }
 
-    /// Counts a process that died or exceeded a limit. `device` is set if its call is known to be the cause.
+    /// Counts a process that died or exceeded a limit. `device` is set if its call is known to be
+    /// the cause.
     pub fn count_death(&mut self, device: Option<u64>) {
         self.deaths += 1;
         self.blamed.add(device);
@@ -65,7 +67,8 @@ impl Tally {
         self.blamed.add(None);
     }
 
-    /// Merges in another node's record of who sent calls and whose calls failed. The counts do not change.
+    /// Merges in another node's record of who sent calls and whose calls failed. The counts do not
+    /// change.
     pub fn add_senders_of(&mut self, other: &Self) {
         self.senders.join(other.senders);
         self.blamed.join(other.blamed);
@@ -90,7 +93,8 @@ impl Tally {
         self.blames_one_device() && self.senders != self.blamed
     }
 
-    /// Returns the reason if this version fails and is worse than the previous one, whose counts are `before`.
+    /// Returns the reason if this version fails and is worse than the previous one, whose counts
+    /// are `before`.
     pub fn failure_reason(&self, before: &Self) -> Option<String> {
         let Self {
             calls,
@@ -98,13 +102,14 @@ impl Tally {
             deaths,
             ..
         } = *self;
-        // Ignore the failures of a single device. It could otherwise force a rollback, even of the update that locks it
-        // out.
+        // Ignore the failures of a single device. It could otherwise force a rollback, even of the
+        // update that locks it out.
         if self.works_for_all_but_one() {
             return None;
         }
 
-        // If the previous version broke a limit too, the fault may be old. Then only the rates count.
+        // If the previous version broke a limit too, the fault may be old. Then only the rates
+        // count.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = before.deaths == 0 || before.works_for_all_but_one();
         let mostly_dies = 2 * deaths >= calls
@@ -119,7 +124,8 @@ impl Tally {
             || 2 * product(calls - failures, before.calls)
                 < product(before.calls - before.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
-        // A handler that only passes on the failure of a method or a server is not among `failures`.
+        // A handler that only passes on the failure of a method or a server is not among
+        // `failures`.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }

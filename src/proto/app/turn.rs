@@ -1,21 +1,24 @@
-//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so at once: only the
-//! conditional write on the row's ETag keeps them from overwriting each other. A put is a write to a bucket or queue
-//! that the object's method requests.
+//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so
+//! at once: only the conditional write on the row's ETag keeps them from overwriting each other. A
+//! put is a write to a bucket or queue that the object's method requests.
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left.
 //! 2. Run the method on a copy of the state. It has no effect but its [`Change`].
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
-//! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a timer delivers them.
-//! 5. Move the row's `once` keys to the object's [`archive`](super::archive), if it has collected enough of them.
+//! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a
+//!    timer delivers them.
+//! 5. Move the row's `once` keys to the object's [`archive`](super::archive), if it has collected
+//!    enough of them.
 //!
-//! A call may begin with the row in the local replica instead of step 1. The write's condition then proves that the row
-//! was current. If the call writes nothing, a read must confirm the row before the response.
+//! A call may begin with the row in the local replica instead of step 1. The write's condition then
+//! proves that the row was current. If the call writes nothing, a read must confirm the row before
+//! the response.
 //!
-//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog,
-//! because any other call may be the one that makes room.
+//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to
+//! the same backlog, because any other call may be the one that makes room.
 //!
-//! The driver, which performs the I/O for a turn, may give up at any step. The call has then had no effect, unless a
-//! write has succeeded or its outcome is unknown.
+//! The driver, which performs the I/O for a turn, may give up at any step. The call has then had no
+//! effect, unless a write has succeeded or its outcome is unknown.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +36,8 @@ use ringfort_base::codec::{self, Blob};
 #[cfg(test)]
 mod tests;
 
-/// The size limit of an object's undelivered puts, as JSON. Together with the state and the remembered results, they
-/// fit into one value.
+/// The size limit of an object's undelivered puts, as JSON. Together with the state and the
+/// remembered results, they fit into one value.
 const BACKLOG_BYTES_MAX: usize = 576 << 10;
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -68,7 +71,8 @@ pub struct Change {
     pub doubt_ms: u64,
 }
 
-/// The I/O that the driver must perform next. It passes the result to the matching method of [`Turn`].
+/// The I/O that the driver must perform next. It passes the result to the matching method of
+/// [`Turn`].
 #[derive(Debug)]
 pub enum Step {
     Read,
@@ -174,8 +178,8 @@ impl Turn {
         }
     }
 
-    /// Sets the job that makes this call. A job from a full group may add to the object's undelivered puts, because
-    /// those may be waiting for that job to finish.
+    /// Sets the job that makes this call. A job from a full group may add to the object's
+    /// undelivered puts, because those may be waiting for that job to finish.
     #[must_use]
     pub fn with_calling_job(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
@@ -226,7 +230,8 @@ impl Turn {
         self.run_or_finish(now_ms)
     }
 
-    /// Handles the result of [`Step::Read`] or [`Step::Confirm`]: the stored value with its ETag, if the key exists.
+    /// Handles the result of [`Step::Read`] or [`Step::Confirm`]: the stored value with its ETag,
+    /// if the key exists.
     pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
         self.is_unconfirmed = false;
@@ -261,7 +266,8 @@ impl Turn {
         }
     }
 
-    /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with [`Step::Read`].
+    /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with
+    /// [`Step::Read`].
     pub fn is_unconfirmed(&self) -> bool {
         self.is_unconfirmed
     }
@@ -271,8 +277,8 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether an earlier turn has committed the put at this index. This turn's own puts follow all else, because it has not
-    /// responded yet.
+    /// Whether an earlier turn has committed the put at this index. This turn's own puts follow all
+    /// else, because it has not responded yet.
     pub fn is_late(&self, index: usize) -> bool {
         !matches!(self.phase, Phase::Committing(_)) || index + self.new_puts < self.row.out.len()
     }
@@ -292,10 +298,11 @@ impl Turn {
         matches!(self.phase, Phase::Answered | Phase::Archiving(_))
     }
 
-    /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so that a partial failure
-    /// does not deliver them again, which could run a job twice.
+    /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so
+    /// that a partial failure does not deliver them again, which could run a job twice.
     ///
-    /// A put stays while a later one for its key waits, which must recognise its value: see [`super::put_order`].
+    /// A put stays while a later one for its key waits, which must recognise its value: see
+    /// [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.out.iter().enumerate();
         let waiting: Vec<_> = puts
@@ -313,8 +320,9 @@ impl Turn {
         self.is_dirty |= !removed.is_empty();
     }
 
-    /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call this before
-    /// [`Self::on_delivered`]. Such a wait is not a failure of the object, and further puts may be queued meanwhile.
+    /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call
+    /// this before [`Self::on_delivered`]. Such a wait is not a failure of the object, and further
+    /// puts may be queued meanwhile.
     pub fn set_restore_delay(&mut self, pause_ms: Option<u64>) {
         self.restore_pause_ms = pause_ms;
     }
@@ -354,7 +362,8 @@ impl Turn {
         }
     }
 
-    /// Handles the result of [`Step::ReadArchive`]: the stored value with its ETag, if the key exists.
+    /// Handles the result of [`Step::ReadArchive`]: the stored value with its ETag, if the key
+    /// exists.
     pub fn on_archive_read(&mut self, found: Option<(Blob, String)>, now_ms: u64) -> Step {
         self.archive = Some(Archive::new(found));
         self.run_or_finish(now_ms)
@@ -386,8 +395,8 @@ impl Turn {
         })
     }
 
-    /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or the method cannot
-    /// run.
+    /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or
+    /// the method cannot run.
     fn run_or_finish(&mut self, now_ms: u64) -> Step {
         if self.archive.is_none() && self.needs_archive() {
             return Step::ReadArchive;
@@ -582,7 +591,8 @@ impl Turn {
         self.write(now_ms)
     }
 
-    /// Handles a write whose condition failed. The turn restarts, unless its response is already decided.
+    /// Handles a write whose condition failed. The turn restarts, unless its response is already
+    /// decided.
     pub fn on_conflict(&mut self) -> Step {
         if self.is_answered() {
             return Step::End;
@@ -634,7 +644,8 @@ impl Turn {
         self.is_dirty = false;
         let due_before = self.row.due;
         self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
-        // A steady stream of calls must not postpone the timer that raises the alarm about a backlog.
+        // A steady stream of calls must not postpone the timer that raises the alarm about a
+        // backlog.
         if let Some(due) = due_before
             && self.blocked.is_some()
             && self.trigger != Trigger::Timer
@@ -656,8 +667,9 @@ impl Turn {
     }
 }
 
-/// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a restore repeats the
-/// turn. The content is hashed too, because a worker would drop a different job that has a known id.
+/// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a
+/// restore repeats the turn. The content is hashed too, because a worker would drop a different job
+/// that has a known id.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()

@@ -1,11 +1,12 @@
-//! Decides how far to trust the wall clock when removing expired values. Reads hide an expired value at once, and
-//! correcting the clock undoes that. Removal is final: a clock that is nine hours ahead for a minute would remove all
-//! values with less than nine hours to live. So removal uses a [`Time`] that ignores a forward jump until the clock has
-//! been stable for [`CLOCK_BELIEVED_AFTER`].
+//! Decides how far to trust the wall clock when removing expired values. Reads hide an expired
+//! value at once, and correcting the clock undoes that. Removal is final: a clock that is nine
+//! hours ahead for a minute would remove all values with less than nine hours to live. So removal
+//! uses a [`Time`] that ignores a forward jump until the clock has been stable for
+//! [`CLOCK_BELIEVED_AFTER`].
 //!
-//! The steady clock reveals jumps. It restarts with the machine, so the time that a machine was off counts as a jump
-//! too. The wait advances only while the node runs, because only then can an operator notice. A clock that runs without
-//! a jump is trusted in the end, whatever it says.
+//! The steady clock reveals jumps. It restarts with the machine, so the time that a machine was off
+//! counts as a jump too. The wait advances only while the node runs, because only then can an
+//! operator notice. A clock that runs without a jump is trusted in the end, whatever it says.
 
 use std::time::Duration;
 
@@ -16,10 +17,12 @@ use ringfort_base::time::millis;
 
 /// The most time that counts between two checks of the clock. A running node checks every second.
 const CLOCK_LOOKS_APART: Duration = Duration::from_secs(60);
-/// A machine without a clock battery gets its time from the network within this time of booting. That raises no alarm.
+/// A machine without a clock battery gets its time from the network within this time of booting.
+/// That raises no alarm.
 const CLOCK_SET_AT_START: Duration = Duration::from_secs(180);
 
-/// A clock without a history counts its trusted time from 1970, and gets nowhere near this before it trusts the wall clock.
+/// A clock without a history counts its trusted time from 1970, and gets nowhere near this before
+/// it trusts the wall clock.
 const NO_HISTORY_BELOW_MS: u64 = 365 * 86_400_000;
 
 /// Both clocks at one moment.
@@ -53,8 +56,9 @@ impl Time {
         }
     }
 
-    /// The current time for a value that was written at `at_ms`. A jump does not matter to a value that was written
-    /// after it. A write time in the future proves nothing, because the stamp was raised above an older write.
+    /// The current time for a value that was written at `at_ms`. A jump does not matter to a value
+    /// that was written after it. A write time in the future proves nothing, because the stamp was
+    /// raised above an older write.
     pub fn now_ms(self, at_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&at_ms) {
             self.wall_ms
@@ -149,7 +153,8 @@ impl Clock {
         let both_ms = before_ms.saturating_add(jump_ms);
         let is_start = !is_measured || self.last.steady_ms < millis(CLOCK_SET_AT_START);
         self.jumped_ms = if jump_ms > 0 && is_start {
-            // The machine was off, or has no battery clock and is being set. That can only cancel a backward jump.
+            // The machine was off, or has no battery clock and is being set. That can only cancel a
+            // backward jump.
             both_ms.min(before_ms.max(0))
         } else if is_measured || both_ms < 0 {
             both_ms
@@ -182,12 +187,14 @@ impl Clock {
         }
     }
 
-    /// The time that is certain for values of any age. `None` on a node that has joined and cannot judge its clock yet.
+    /// The time that is certain for values of any age. `None` on a node that has joined and cannot
+    /// judge its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
         Some(self.time().certain_ms).filter(|certain_ms| *certain_ms >= NO_HISTORY_BELOW_MS)
     }
 
-    /// Takes the trusted time of another member, if this node has none. What its own clock shows beyond that counts as a jump.
+    /// Takes the trusted time of another member, if this node has none. What its own clock shows
+    /// beyond that counts as a jump.
     pub fn adopt(&mut self, trusted_ms: u64) {
         if self.trusted_ms().is_none() {
             self.ahead_ms = [self.last.wall_ms.saturating_sub(trusted_ms); 2];

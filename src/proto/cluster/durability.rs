@@ -1,16 +1,19 @@
-//! The durability check detects a journal that was rolled back by a restored directory, a wipe or a disk that lied. See
-//! ADR 23.
+//! The durability check detects a journal that was rolled back by a restored directory, a wipe or a
+//! disk that lied. See ADR 23.
 //!
-//! A node in a cluster reports the durable position of its journals with every ack and by gossip. So a peer knows of a
-//! commit group as soon as it relies on it. A starting node asks its peers before it acks, answers or votes. If a peer
-//! remembers more than the journal holds, the node has lost acked data.
+//! A node in a cluster reports the durable position of its journals with every ack and by gossip.
+//! So a peer knows of a commit group as soon as it relies on it. A starting node asks its peers
+//! before it acks, answers or votes. If a peer remembers more than the journal holds, the node has
+//! lost acked data.
 //!
 //! Invariants:
-//! - A node reports no position while it is in doubt or being refilled. So every remembered position comes from an
-//!   intact journal and an earlier run, and one beyond the start of this run proves a loss.
-//! - `opened` stays where the first run in doubt began, across restarts. Otherwise the groups that each start adds
-//!   could hide the gap.
-//! - A refilled journal gets a new number. Peers replace the position of the old journal and never compare the two.
+//! - A node reports no position while it is in doubt or being refilled. So every remembered
+//!   position comes from an intact journal and an earlier run, and one beyond the start of this run
+//!   proves a loss.
+//! - `opened` stays where the first run in doubt began, across restarts. Otherwise the groups that
+//!   each start adds could hide the gap.
+//! - A refilled journal gets a new number. Peers replace the position of the old journal and never
+//!   compare the two.
 //! - A remembered position decreases in no other way.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,8 +80,9 @@ impl Gap {
     }
 }
 
-/// The id that a journal gets once it has regained all that was acknowledged under the id `previous`. Its upper half
-/// identifies `previous`. The lower half is random, because a disk can go back and be refilled a second time.
+/// The id that a journal gets once it has regained all that was acknowledged under the id
+/// `previous`. Its upper half identifies `previous`. The lower half is random, because a disk can
+/// go back and be refilled a second time.
 pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
     lineage(previous) << 32 | random >> 32
 }
@@ -111,8 +115,8 @@ impl Reach {
 }
 
 impl ClaimedReach {
-    /// Records a report. Returns the earlier report if it contradicts the later run: the node has then lost data
-    /// without noticing.
+    /// Records a report. Returns the earlier report if it contradicts the later run: the node has
+    /// then lost data without noticing.
     fn hear(known: &mut Option<Self>, said: Self) -> Option<Self> {
         let Some(before) = *known else {
             *known = Some(said);
@@ -150,8 +154,8 @@ impl ClaimedReach {
 pub struct Memory(BTreeMap<NodeId, Remembered>);
 
 impl Memory {
-    /// Records a node's report. If an earlier run reported more, keeps that position and returns it, to be sent to the
-    /// node.
+    /// Records a node's report. If an earlier run reported more, keeps that position and returns
+    /// it, to be sent to the node.
     pub fn hear(&mut self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
         let known = self.0.entry(node).or_default();
         let word = |reach| ClaimedReach {
@@ -197,10 +201,11 @@ pub enum Verdict {
 
 /// Checks whether a journal holds all that this node has reported.
 ///
-/// The node asks every peer that may know. If one stays silent for longer than a live node would, a majority that
-/// includes this node is enough. The node gossips its positions soon after each ack, so the check can miss only a
-/// last-moment report to a peer that is also gone. Nobody waits for a node that is gone for good. Without a majority
-/// nothing is acked anyway, and an operator must intervene.
+/// The node asks every peer that may know. If one stays silent for longer than a live node would, a
+/// majority that includes this node is enough. The node gossips its positions soon after each ack,
+/// so the check can miss only a last-moment report to a peer that is also gone. Nobody waits for a
+/// node that is gone for good. Without a majority nothing is acked anyway, and an operator must
+/// intervene.
 #[derive(Debug, Clone)]
 pub struct Doubt {
     reach: Reach,
@@ -248,16 +253,19 @@ impl Doubt {
     }
 }
 
-/// Limits a voter whose control journal may have been rolled back. It may have forgotten votes and acked entries.
+/// Limits a voter whose control journal may have been rolled back. It may have forgotten votes and
+/// acked entries.
 ///
-/// The voter does nothing during the check. If data is missing, it first collects the terms of all other voters. Any
-/// node that it voted for or took entries from is among them, and had stored its own term before. So this node has
-/// promised nothing above the highest of these terms, and the floor is one more.
+/// The voter does nothing during the check. If data is missing, it first collects the terms of all
+/// other voters. Any node that it voted for or took entries from is among them, and had stored its
+/// own term before. So this node has promised nothing above the highest of these terms, and the
+/// floor is one more.
 ///
-/// It then takes entries from leaders at or above the floor, which no old promise can contradict. A leader below the
-/// floor learns of a higher term, as from any voter that is ahead. The node neither votes nor stands until its last
-/// entry has a term at or above the floor. That term's leader was elected without it, by a majority that holds
-/// everything committed, and an entry of the leader's own term comes after all of that.
+/// It then takes entries from leaders at or above the floor, which no old promise can contradict. A
+/// leader below the floor learns of a higher term, as from any voter that is ahead. The node
+/// neither votes nor stands until its last entry has a term at or above the floor. That term's
+/// leader was elected without it, by a majority that holds everything committed, and an entry of
+/// the leader's own term comes after all of that.
 ///
 /// If another voter is gone for good as well, two of three are lost and an operator must intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,12 +1,15 @@
-//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`] decides whom to
-//! compare with and when. [`Compare`] runs one comparison. The driver sets the pace and accesses the data.
+//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`]
+//! decides whom to compare with and when. [`Compare`] runs one comparison. The driver sets the pace
+//! and accesses the data.
 //!
-//! The owners first compare Merkle roots, of many partitions in one request. They then compare the leaves under
-//! differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A difference is checked again
-//! after a pause. Under writes it is repaired only if neither side has changed, which leaves writes in flight and
-//! pending hints alone. A repair merges in both directions and never overwrites.
+//! The owners first compare Merkle roots, of many partitions in one request. They then compare the
+//! leaves under differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A
+//! difference is checked again after a pause. Under writes it is repaired only if neither side has
+//! changed, which leaves writes in flight and pending hints alone. A repair merges in both
+//! directions and never overwrites.
 //!
-//! The same owner of a pair always starts ([`asks`]), so a pair never compares a partition twice at once.
+//! The same owner of a pair always starts ([`asks`]), so a pair never compares a partition twice at
+//! once.
 //!
 //! Source: DeCandia 2007 §4.7.
 
@@ -23,14 +26,15 @@ pub mod ledger;
 #[cfg(test)]
 mod tests;
 
-/// The pause before a difference is checked again. A write can be in flight for a second before its owner counts as
-/// silent.
+/// The pause before a difference is checked again. A write can be in flight for a second before its
+/// owner counts as silent.
 pub const LOOK_AGAIN_MS: u64 = 2_000;
 /// How long the other owner may take for one answer.
 pub const ANSWER_MS: u64 = 2_000;
 /// The pause between two samples of the leaves.
 pub const SAMPLE_AGAIN_MS: u64 = 1_000;
-/// A search samples the leaves again after so many pages, because hints may have closed the difference.
+/// A search samples the leaves again after so many pages, because hints may have closed the
+/// difference.
 const PAGES_PER_SAMPLE: u32 = 4;
 /// Differing keys that are repaired before the search continues. They are held in memory meanwhile.
 pub const SUSPECTS_MAX: usize = 2_000;
@@ -59,9 +63,11 @@ pub struct Root {
 pub enum Mode {
     /// All, because no writes are in flight.
     Settled,
-    /// Those whose difference is the same in two samples. A write that reaches both owners does not change it.
+    /// Those whose difference is the same in two samples. A write that reaches both owners does not
+    /// change it.
     Busy,
-    /// Those that differ in two samples. A key that always has a write in flight could hide a fault in its leaf.
+    /// Those that differ in two samples. A key that always has a write in flight could hide a fault
+    /// in its leaf.
     Thorough,
 }
 
@@ -79,7 +85,8 @@ pub enum Effect<P> {
         /// The request's number, which the response repeats.
         question: u64,
     },
-    /// Ask for a page of fingerprints in this scope, and read the local ones up to its end: [`Compare::digests`].
+    /// Ask for a page of fingerprints in this scope, and read the local ones up to its end:
+    /// [`Compare::digests`].
     AskDigests {
         question: u64,
         scope: Scope,
@@ -232,8 +239,8 @@ impl<P: Clone + Ord> Compare<P> {
         });
     }
 
-    /// Takes both owners' fingerprints from the requested key up to `last`. `last` is `None` at the end of the
-    /// partition.
+    /// Takes both owners' fingerprints from the requested key up to `last`. `last` is `None` at the
+    /// end of the partition.
     pub fn digests(
         &mut self,
         question: u64,
@@ -287,8 +294,8 @@ impl<P: Clone + Ord> Compare<P> {
             return;
         }
 
-        // If one side has changed, that write may still be on its way to the other. In a settled partition the change
-        // is usually a repair by a third owner, which nothing passes on.
+        // If one side has changed, that write may still be on its way to the other. In a settled
+        // partition the change is usually a repair by a third owner, which nothing passes on.
         let is_settled = self.mode == Mode::Settled;
         self.suspects.retain(|key, pair| {
             let Some(current) = now.get(key) else {
@@ -349,7 +356,8 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts over.
+    /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts
+    /// over.
     pub fn refused(&mut self, question: u64) {
         if question == self.question && !matches!(self.step, Step::Rest | Step::BetweenSamples) {
             self.break_off();

@@ -1,11 +1,14 @@
-//! Ownership handoff copies a partition to a new owner. This core decides which old owner to ask for what, until enough
-//! of them are merged. `ring` defines "enough". The driver sets the pace and accesses the data.
+//! Ownership handoff copies a partition to a new owner. This core decides which old owner to ask
+//! for what, until enough of them are merged. `ring` defines "enough". The driver sets the pace and
+//! accesses the data.
 //!
-//! The first source sends all its objects. The others send digests and then only the objects that differ, so the data
-//! crosses the network once. That also holds if the first source fails midway, or if a new phase restarts the pull.
-//! Arriving objects are merged and never overwrite, because writes continue meanwhile.
+//! The first source sends all its objects. The others send digests and then only the objects that
+//! differ, so the data crosses the network once. That also holds if the first source fails midway,
+//! or if a new phase restarts the pull. Arriving objects are merged and never overwrite, because
+//! writes continue meanwhile.
 //!
-//! A source counts as merged once all its objects are durable here. A node that dies before that starts again.
+//! A source counts as merged once all its objects are durable here. A node that dies before that
+//! starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +55,8 @@ pub enum Effect<P> {
         /// In order.
         keys: Vec<P>,
     },
-    /// All of this source is merged and durable. Ask `ring` whether that is enough, then call [`Pull::go_on`] or stop.
+    /// All of this source is merged and durable. Ask `ring` whether that is enough, then call
+    /// [`Pull::go_on`] or stop.
     Merged { from: NodeId },
 }
 
@@ -84,8 +88,9 @@ pub struct Pull<P> {
     merged: BTreeSet<NodeId>,
     /// Much of the partition is already here, so the pull asks for digests.
     some: bool,
-    /// For each source, the key up to which its data is durable here. A failed copy resumes there. The source adopted
-    /// the epoch before its first page, so the other owners also have its later writes.
+    /// For each source, the key up to which its data is durable here. A failed copy resumes there.
+    /// The source adopted the epoch before its first page, so the other owners also have its later
+    /// writes.
     cursors: BTreeMap<NodeId, P>,
     /// The next of `sources` to try.
     turn: usize,
@@ -187,8 +192,9 @@ impl<P: Clone> Pull<P> {
         });
     }
 
-    /// Takes a page of `count` objects that ends at `last`. After [`Effect::AskThese`], `last` and `more` are ignored.
-    /// The driver merges each object and calls [`Pull::stored`] with the same number once it is durable.
+    /// Takes a page of `count` objects that ends at `last`. After [`Effect::AskThese`], `last` and
+    /// `more` are ignored. The driver merges each object and calls [`Pull::stored`] with the same
+    /// number once it is durable.
     pub fn objects(
         &mut self,
         question: u64,
@@ -214,9 +220,10 @@ impl<P: Clone> Pull<P> {
         self.step_on(now_ms);
     }
 
-    /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching local object is both
-    /// durable and the newest under that key. An object that is being removed stays durable for a moment. One that is
-    /// not durable could be lost after the partition is marked synced, because that mark is in a separate file.
+    /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching
+    /// local object is both durable and the newest under that key. An object that is being removed
+    /// stays durable for a moment. One that is not durable could be lost after the partition is
+    /// marked synced, because that mark is in a separate file.
     pub fn digests(
         &mut self,
         question: u64,
@@ -282,7 +289,8 @@ impl<P: Clone> Pull<P> {
         self.todo = Some(Effect::Merged { from });
     }
 
-    /// The source has not adopted the epoch, is not synced or is unreachable. Moves on to the next one.
+    /// The source has not adopted the epoch, is not synced or is unreachable. Moves on to the next
+    /// one.
     pub fn refused(&mut self, question: u64, now_ms: u64) {
         if self.copying.is_some() && question == self.question {
             self.give_up(now_ms);
@@ -293,8 +301,8 @@ impl<P: Clone> Pull<P> {
         // Objects of this source that are still being stored must not count for the next one.
         self.question += 1;
         self.copying = None;
-        // Pause after a full round: the sources may need time to adopt the epoch, or may be down. Merged sources are
-        // skipped and do not end a round.
+        // Pause after a full round: the sources may need time to adopt the epoch, or may be down.
+        // Merged sources are skipped and do not end a round.
         let tried = self.turn % self.sources.len().max(1);
         let mut left = self.sources.iter().skip(tried).filter(|_| tried > 0);
         if left.all(|source| self.merged.contains(source)) {

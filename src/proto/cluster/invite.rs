@@ -1,13 +1,14 @@
-//! A join token gives a new machine the addresses to call, the authority to trust and a one-time secret. It is one line
-//! of text, so an operator can copy or mail it.
+//! A join token gives a new machine the addresses to call, the authority to trust and a one-time
+//! secret. It is one line of text, so an operator can copy or mail it.
 //!
 //! ```text
 //! ringfort-join-<base64url of: version (1) ‖ length of the body (2, LE) ‖ body ‖ CRC32C of all before (4, LE)>
 //! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
 //! ```
 //!
-//! The length distinguishes a truncated token from an altered one. The cluster judges expiry. The joining machine's
-//! verdict is only a hint, because its clock may be wrong. The cluster stores only the SHA-256 of the secret.
+//! The length distinguishes a truncated token from an altered one. The cluster judges expiry. The
+//! joining machine's verdict is only a hint, because its clock may be wrong. The cluster stores
+//! only the SHA-256 of the secret.
 
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +93,8 @@ impl JoinToken {
             seeds,
         };
         let body = postcard::to_vec(&body).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here, and any test would find that bug.
+            // Only a type that postcard cannot represent fails here, and any test would find that
+            // bug.
             unreachable!("a token must be representable: {error}")
         });
         // A longer body exceeds every limit, so the parser rejects it anyway.

@@ -1,5 +1,5 @@
-//! Defines the join request and its response. A machine sends the request over TLS, and only after the node has proved
-//! the authority named in the join token.
+//! Defines the join request and its response. A machine sends the request over TLS, and only after
+//! the node has proved the authority named in the join token.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,8 @@ const KNOCK: &[u8] = if cfg!(target_arch = "aarch64") {
     KNOCKS[0].1
 };
 const WELCOME: &[u8] = b"welcome";
-/// By architecture. An update is one file for all machines, so no release admits a machine of another.
+/// By architecture. An update is one file for all machines, so no release admits a machine of
+/// another.
 const KNOCKS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

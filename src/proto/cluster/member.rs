@@ -1,6 +1,6 @@
-//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It owns suspicion, goodbyes,
-//! local health and the resulting view. The member list comes from the control state through [`Membership::know`].
-//! Ownership of data is decided elsewhere.
+//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It owns
+//! suspicion, goodbyes, local health and the resulting view. The member list comes from the control
+//! state through [`Membership::know`]. Ownership of data is decided elsewhere.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -41,7 +41,8 @@ mod tests;
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 /// The wait before indirect probes: far above a round trip between sites.
 const PROBE_ANSWER: Duration = Duration::from_millis(250);
-/// How long a suspect has to refute the suspicion. Each point of the observer's health score adds the same again.
+/// How long a suspect has to refute the suspicion. Each point of the observer's health score adds
+/// the same again.
 const SUSPICION: Duration = Duration::from_secs(3);
 /// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
@@ -66,8 +67,8 @@ const PASSED_ON: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_EVERY: Duration = Duration::from_millis(200);
-/// A reading of the wall clock that differs by more from the previous one plus the elapsed time is a step. Both clocks
-/// are rounded to milliseconds.
+/// A reading of the wall clock that differs by more from the previous one plus the elapsed time is
+/// a step. Both clocks are rounded to milliseconds.
 const CLOCK_ROUNDING_MS: u64 = 2;
 /// How often a peer is asked for its whole member list.
 const ASK_EVERY: Duration = Duration::from_secs(30);
@@ -143,7 +144,8 @@ pub struct Membership {
     beat_ms: u64,
     /// While the node is leaving, when it repeats its goodbye.
     goodbye_ms: Option<u64>,
-    /// The timer for gossip while there are no updates to pass on, and when it last fired. It would only wake an idle node.
+    /// The timer for gossip while there are no updates to pass on, and when it last fired. It would
+    /// only wake an idle node.
     paused_gossip: Option<(Timer<Id>, u64)>,
 }
 
@@ -257,7 +259,8 @@ impl Membership {
             }
         }
         let mut taken = Ok(());
-        // A node that has said goodbye must not rejoin the protocol. An unsupported one must see this node as down.
+        // A node that has said goodbye must not rejoin the protocol. An unsupported one must see
+        // this node as down.
         let is_unsupported = self.news_of(from).is_some_and(News::is_unsupported);
         if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
             taken = self
@@ -275,7 +278,8 @@ impl Membership {
         let late_ms = now_ms.saturating_sub(due_ms);
         self.health(late_ms, now_ms);
         if late_ms >= millis(LAG_PAUSE) {
-            // Answers that arrived meanwhile are still in the sockets. No peer is suspected before they are read.
+            // Answers that arrived meanwhile are still in the sockets. No peer is suspected before
+            // they are read.
             self.timers.put_off(late_ms);
         }
         while let Some(timer) = self.timers.pop(now_ms) {
@@ -308,7 +312,8 @@ impl Membership {
             self.skips = self.score;
         }
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // `foca` starts another timer when it reconnects, and only `foca` knows which of the two counts.
+            // `foca` starts another timer when it reconnects, and only `foca` knows which of the
+            // two counts.
             if let Some((other, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _counted_nowhere: Result<_, _> = self.swim.handle_timer(other, &mut self.out);
             }
@@ -351,8 +356,9 @@ impl Membership {
             .map(|(record, _)| &record.news)
     }
 
-    /// The highest known start number of a node, if its last message had a lower one. Such messages are ignored for
-    /// ever, so the node must start again with a higher number. `remembered` is one that the caller knows.
+    /// The highest known start number of a node, if its last message had a lower one. Such messages
+    /// are ignored for ever, so the node must start again with a higher number. `remembered` is one
+    /// that the caller knows.
     pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
         let peer = self.peers.get(&node)?;
         let reported = peer.reported_start?;
@@ -369,8 +375,8 @@ impl Membership {
             .filter(|known| *known > reported)
     }
 
-    /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
-    /// messages.
+    /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes
+    /// with later messages.
     pub fn tell(&mut self, news: News, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.record.news == news {
@@ -390,7 +396,8 @@ impl Membership {
         self.end_turn(now_ms);
     }
 
-    /// Moves the reported wall clock to the present, because peers take it for the time of the message's arrival.
+    /// Moves the reported wall clock to the present, because peers take it for the time of the
+    /// message's arrival.
     fn advance_clock(&mut self, now_ms: u64) {
         let wall_ms = &mut self.record.news.wall_ms;
         if *wall_ms > 0 {
@@ -399,7 +406,8 @@ impl Membership {
         self.clock_read_ms = self.clock_read_ms.max(now_ms);
     }
 
-    /// Starts an orderly exit. The goodbyes appear as effects, and the protocol ignores all further packets.
+    /// Starts an orderly exit. The goodbyes appear as effects, and the protocol ignores all further
+    /// packets.
     pub fn leave(&mut self, goodbye: Goodbye, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
@@ -411,8 +419,8 @@ impl Membership {
         self.end_turn(now_ms);
     }
 
-    /// Repeats the goodbye to every peer. `foca`'s own way to leave gossips that the node is down, and a peer that
-    /// heard this before the goodbye would take the node for failed.
+    /// Repeats the goodbye to every peer. `foca`'s own way to leave gossips that the node is down,
+    /// and a peer that heard this before the goodbye would take the node for failed.
     fn say_goodbye(&mut self, now_ms: u64) {
         if self.goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
@@ -434,7 +442,8 @@ impl Membership {
         }
     }
 
-    /// Takes the lag of one turn of the loop. In bad health a node gives peers more time and probes less often.
+    /// Takes the lag of one turn of the loop. In bad health a node gives peers more time and probes
+    /// less often.
     pub fn health(&mut self, lag_ms: u64, now_ms: u64) {
         if lag_ms < millis(LAG_UNHEALTHY) {
             return;
@@ -504,9 +513,9 @@ impl Membership {
         }
     }
 
-    /// Clears suspicions that never ended. `foca` drops a suspicion's timer when it renews its own identity, and a
-    /// suspect can refute only what it has heard of. An overdue suspect that was heard after the deadline is alive. A
-    /// silent one is probed in its turn and suspected again.
+    /// Clears suspicions that never ended. `foca` drops a suspicion's timer when it renews its own
+    /// identity, and a suspect can refute only what it has heard of. An overdue suspect that was
+    /// heard after the deadline is alive. A silent one is probed in its turn and suspected again.
     fn clear_of_suspicion(&mut self, now_ms: u64) {
         let patience_ms = millis(SUSPICION * (1 + u32::from(self.score)));
         let cleared = |peer: &Peer| {
@@ -615,7 +624,8 @@ impl Membership {
     }
 }
 
-/// The settings for this health score. The periods are fixed, because `foca` rejects changing them while it runs.
+/// The settings for this health score. The periods are fixed, because `foca` rejects changing them
+/// while it runs.
 fn config(score: u8) -> Config {
     let each = |every, members| {
         Some(PeriodicParams {
@@ -629,12 +639,14 @@ fn config(score: u8) -> Config {
         num_indirect_probes: INDIRECT,
         max_transmissions: PASSED_ON,
         suspect_to_down_after: SUSPICION * (1 + u32::from(score)),
-        // One entry for each node is kept forever, so that a peer's gossip cannot revive an old run.
+        // One entry for each node is kept forever, so that a peer's gossip cannot revive an old
+        // run.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
         periodic_announce: each(ASK_EVERY, NonZeroUsize::MIN),
-        // `Membership::knock` does this instead, because it also works when `foca` knows no members.
+        // `Membership::knock` does this instead, because it also works when `foca` knows no
+        // members.
         periodic_announce_to_down_members: None,
         periodic_gossip: each(GOSSIP_EVERY, INDIRECT),
     }

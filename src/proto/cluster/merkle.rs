@@ -1,9 +1,9 @@
-//! A Merkle tree summarises a node's copy of a partition. Keys fall into 256 leaves by hash, and the root is the sum of
-//! the leaves.
+//! A Merkle tree summarises a node's copy of a partition. Keys fall into 256 leaves by hash, and
+//! the root is the sum of the leaves.
 //!
-//! A leaf sums one hash for each key, taken over the key and its [`Object::fingerprint`]. So the order of insertion
-//! does not matter, and the trees of single buckets add up. Two owners can therefore compare just the buckets that both
-//! own. `summary` updates the trees with each write.
+//! A leaf sums one hash for each key, taken over the key and its [`Object::fingerprint`]. So the
+//! order of insertion does not matter, and the trees of single buckets add up. Two owners can
+//! therefore compare just the buckets that both own. `summary` updates the trees with each write.
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!
@@ -32,7 +32,8 @@ pub struct BucketTree {
     pub leaves: Option<Tree>,
 }
 
-/// The amounts by which the trees of two owners differ: for each leaf, or for the root of a bucket without leaves.
+/// The amounts by which the trees of two owners differ: for each leaf, or for the root of a bucket
+/// without leaves.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
@@ -48,7 +49,8 @@ pub struct Scope {
 pub struct Leaves([u64; LEAVES / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this independent of the ring's hash, whose top byte is the same for all keys of a partition.
+    // The seed makes this independent of the ring's hash, whose top byte is the same for all keys
+    // of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 

@@ -1,22 +1,26 @@
-//! A purge removes tombstones. A tombstone is an object whose values are all deleted or long expired. It stops a node
-//! that missed the deletion from bringing the value back. It can go when all owners hold the same tombstone, no other
-//! node holds the key, and no copy read earlier can still be stored.
+//! A purge removes tombstones. A tombstone is an object whose values are all deleted or long
+//! expired. It stops a node that missed the deletion from bringing the value back. It can go when
+//! all owners hold the same tombstone, no other node holds the key, and no copy read earlier can
+//! still be stored.
 //!
-//! The *floor* of a partition ensures the last condition. It is a durable number on each node and only rises. Every
-//! object in transit carries the floor that its sender had when reading it. A receiver refuses the object if its own
-//! floor is higher ([`Floor::refuses`]). The sender then reads again.
+//! The *floor* of a partition ensures the last condition. It is a durable number on each node and
+//! only rises. Every object in transit carries the floor that its sender had when reading it. A
+//! receiver refuses the object if its own floor is higher ([`Floor::refuses`]). The sender then
+//! reads again.
 //!
-//! A purge therefore has two steps. First, all members check the tombstones and then raise their floors. Second, after
-//! all have confirmed, the owners remove the tombstones. A copy read before the check carries a floor below everyone's.
-//! A later read finds the tombstone or nothing.
+//! A purge therefore has two steps. First, all members check the tombstones and then raise their
+//! floors. Second, after all have confirmed, the owners remove the tombstones. A copy read before
+//! the check carries a floor below everyone's. A later read finds the tombstone or nothing.
 //!
-//! A floor says nothing about stored data, so an owner that lost a live value still gets it back. A node that sees a
-//! higher floor adopts it. It can then no longer agree to the purge with that floor, so that purge removes nothing.
+//! A floor says nothing about stored data, so an owner that lost a live value still gets it back. A
+//! node that sees a higher floor adopts it. It can then no longer agree to the purge with that
+//! floor, so that purge removes nothing.
 //!
-//! A purge runs only in the current epoch of a partition at rest. Copies read in an earlier epoch are refused as stale,
-//! so a new owner needs no floor of its own.
+//! A purge runs only in the current epoch of a partition at rest. Copies read in an earlier epoch
+//! are refused as stale, so a new owner needs no floor of its own.
 //!
-//! Expiry follows `proto::cluster::clock`, because correcting a wrong wall clock would not restore removed values.
+//! Expiry follows `proto::cluster::clock`, because correcting a wrong wall clock would not restore
+//! removed values.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,10 +36,11 @@ pub mod sweep;
 
 /// The timeout of each step.
 pub const ANSWER_MS: u64 = 2_000;
-/// How often owners are asked to remove. One that misses all requests keeps its tombstones and passes them back to the
-/// others.
+/// How often owners are asked to remove. One that misses all requests keeps its tombstones and
+/// passes them back to the others.
 pub const TELLS_MAX: u32 = 5;
-/// How long a value must be expired to count as a tombstone, so that clocks that differ by less agree.
+/// How long a value must be expired to count as a tombstone, so that clocks that differ by less
+/// agree.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 
 /// When an object may become ready for a purge. [`may_go`] decides.
@@ -121,9 +126,10 @@ impl Floor {
         self.enforced = self.current;
     }
 
-    /// Whether a copy that was read at floor `read_at` may hold a purged value. Holding the key is no protection: an object
-    /// written after the purge does not know the deletion. Before the removal it is, and then we accept the copy. A refused
-    /// sender would adopt the floor and could no longer agree, so one busy key would stop every purge of its partition.
+    /// Whether a copy that was read at floor `read_at` may hold a purged value. Holding the key is
+    /// no protection: an object written after the purge does not know the deletion. Before the
+    /// removal it is, and then we accept the copy. A refused sender would adopt the floor and could
+    /// no longer agree, so one busy key would stop every purge of its partition.
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
         !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on())
             && read_at
@@ -146,7 +152,8 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
     }
 }
 
-/// Whether an object may be purged: it has no live value, no outbox and no operation that must still be remembered.
+/// Whether an object may be purged: it has no live value, no outbox and no operation that must
+/// still be remembered.
 pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
     !memory.just_begun
@@ -155,9 +162,9 @@ pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
         && !object.ops.iter().any(|op| memory.holds(op))
 }
 
-/// Whether the cell of a strong key is so new that its proposal may still be running. Between the rounds of a first
-/// write, a cell looks like a tombstone. A purge at its stamp would hide the outcome of that write, and of other first
-/// writes in its partition.
+/// Whether the cell of a strong key is so new that its proposal may still be running. Between the
+/// rounds of a first write, a cell looks like a tombstone. A purge at its stamp would hide the
+/// outcome of that write, and of other first writes in its partition.
 pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
@@ -172,7 +179,8 @@ pub enum Effect<P> {
         floor: u64,
         tombstones: Vec<(P, u64)>,
     },
-    /// Raise the local floor durably. Call [`Purge::raised`] if it was lower, else [`Purge::refused`].
+    /// Raise the local floor durably. Call [`Purge::raised`] if it was lower, else
+    /// [`Purge::refused`].
     Raise { floor: u64 },
     /// Remove these locally if they are unchanged.
     Remove { tombstones: Vec<(P, u64)> },
@@ -258,7 +266,8 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// A member has raised its floor durably, and reports for each tombstone whether it may be purged.
+    /// A member has raised its floor durably, and reports for each tombstone whether it may be
+    /// purged.
     pub fn agreed(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
         if self.step != Step::Asking || !self.waits.contains(&from) {
             return;
@@ -281,8 +290,9 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// A member has refused a request. A refused removal is not repeated: a member that has lost its floor or left the
-    /// epoch would refuse again, and the retries would delay the partition's next purge.
+    /// A member has refused a request. A refused removal is not repeated: a member that has lost
+    /// its floor or left the epoch would refuse again, and the retries would delay the partition's
+    /// next purge.
     pub fn refused_by(&mut self, from: NodeId) {
         match self.step {
             Step::Telling => self.removed(from),

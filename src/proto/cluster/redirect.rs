@@ -1,5 +1,6 @@
-//! Orders the nodes that a device should try: near ones first, and among those the less busy. Each device breaks ties
-//! in its own fixed order, so devices spread out and each returns to the same node.
+//! Orders the nodes that a device should try: near ones first, and among those the less busy. Each
+//! device breaks ties in its own fixed order, so devices spread out and each returns to the same
+//! node.
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;

@@ -1,5 +1,6 @@
-//! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
-//! and change owners so that no read misses an acked write (docs/internals/ownership.md).
+//! The ring places keys on nodes. This file maps a key to its partition. The submodules map a
+//! partition to its owners, and change owners so that no read misses an acked write
+//! (docs/internals/ownership.md).
 
 use crate::kv::bucket::{PLACED_BIT, PartitionBy};
 use crate::log::entry::LOG_BIT;
@@ -17,8 +18,9 @@ pub mod survives;
 pub mod transition;
 pub mod what_if;
 
-/// The partition of a key: the top byte of SHA-256 over the bucket's number and the key, so that the keys of one
-/// bucket spread over all owners. With [`PartitionBy::Prefix`], only the bytes before the first `/` count.
+/// The partition of a key: the top byte of SHA-256 over the bucket's number and the key, so that
+/// the keys of one bucket spread over all owners. With [`PartitionBy::Prefix`], only the bytes
+/// before the first `/` count.
 ///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {

@@ -1,5 +1,5 @@
-//! The summary of a node's copy of a partition: for each bucket its Merkle tree and its counts. All are sums, so a write
-//! subtracts the [`Footprint`] of the old object and adds that of the new one.
+//! The summary of a node's copy of a partition: for each bucket its Merkle tree and its counts. All
+//! are sums, so a write subtracts the [`Footprint`] of the old object and adds that of the new one.
 
 use serde::{Deserialize, Serialize};
 
@@ -122,7 +122,8 @@ impl Summary {
         self.0.binary_search_by_key(&bucket, |it| it.id)
     }
 
-    /// The smallest bucket gives up its leaves, because it is the cheapest to search. If it grows, the scrub restores them.
+    /// The smallest bucket gives up its leaves, because it is the cheapest to search. If it grows,
+    /// the scrub restores them.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|it| it.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self
@@ -175,7 +176,8 @@ impl Summary {
             .collect()
     }
 
-    /// Whether both describe the same objects in the selected buckets. They may keep the leaves of different buckets.
+    /// Whether both describe the same objects in the selected buckets. They may keep the leaves of
+    /// different buckets.
     pub fn agrees_with(&self, other: &Self, selected: impl Fn(BucketId) -> bool) -> bool {
         let is_selected = |(id, _): &(BucketId, Totals)| selected(*id);
         self.buckets()

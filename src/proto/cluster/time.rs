@@ -1,23 +1,28 @@
 //! Derives the cluster's time from the wall clocks of the nodes that own data.
 //!
-//! While a majority of the clocks agree, the time is their median. Otherwise it is disputed, and only its bounds are
-//! known. A deadline is then set by the latest clock and checked against the earliest, so that nothing happens early.
+//! While a majority of the clocks agree, the time is their median. Otherwise it is disputed, and
+//! only its bounds are known. A deadline is then set by the latest clock and checked against the
+//! earliest, so that nothing happens early.
 
 use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// Clocks without NTP drift apart by minutes a year, which must not stop a site. A wrong time zone is at least 30 minutes.
+/// Clocks without NTP drift apart by minutes a year, which must not stop a site. A wrong time zone
+/// is at least 30 minutes.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
-/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this close to the median.
+/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this
+/// close to the median.
 pub const REPORT_LAG_MS: u64 = 1000;
-/// The usual delay of a clock report. A node stamps versions by its own clock only while that is this close to the median.
+/// The usual delay of a clock report. A node stamps versions by its own clock only while that is
+/// this close to the median.
 const STAMP_TOLERANCE_MS: u64 = 2;
 
 /// How far one report may turn a peer's clock back, if a delay can explain the difference.
 const REPORT_STEP_BACK_MS: u64 = 10;
 
-/// A peer's clock after a new report. A delay only ever makes a report too low, so the higher estimate is the better one.
+/// A peer's clock after a new report. A delay only ever makes a report too low, so the higher
+/// estimate is the better one.
 pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
     if expected_ms.saturating_sub(reported_ms) > REPORT_LAG_MS {
         return reported_ms;
@@ -41,15 +46,18 @@ impl ClusterTime {
         }
     }
 
-    /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a wrong one.
+    /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a
+    /// wrong one.
     pub fn of(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> Option<Self> {
         Self::preferring_own(own_ms, known_ms, voters, REPORT_LAG_MS)
     }
 
-    /// The time that orders new versions. All nodes must agree on it as closely as they can: a write that never reached
-    /// a quorum can surface later, and only its stamp keeps it from replacing what was written meanwhile.
+    /// The time that orders new versions. All nodes must agree on it as closely as they can: a
+    /// write that never reached a quorum can surface later, and only its stamp keeps it from
+    /// replacing what was written meanwhile.
     ///
-    /// In a dispute it is the latest clock, because the usual wrong clock is one that a power cut has reset.
+    /// In a dispute it is the latest clock, because the usual wrong clock is one that a power cut
+    /// has reset.
     pub fn stamp_ms(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return own_ms;

@@ -10,7 +10,8 @@ use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
 /// See `BUCKETS_MAX`.
 const TOKENS_MAX: usize = 10_000;
-/// Removed tokens whose names are kept: under 100 KiB, and a refused request searches them one by one.
+/// Removed tokens whose names are kept: under 100 KiB, and a refused request searches them one by
+/// one.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
@@ -147,7 +148,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// If the password was replaced since it was checked, the command is refused as if the user did not exist.
+    /// If the password was replaced since it was checked, the command is refused as if the user did
+    /// not exist.
     pub(super) fn check_proved(&self, name: &str, password_hash: &str) -> Result<(), Refused> {
         let holds = self
             .users

@@ -136,7 +136,8 @@ impl State {
         self.sections.app_site.is_held || self.awaits_first_buckets()
     }
 
-    /// The buckets that the active version declares. `None` without an app, and until they are recorded.
+    /// The buckets that the active version declares. `None` without an app, and until they are
+    /// recorded.
     pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
         self.sections
             .app_buckets
@@ -249,8 +250,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
         }
 
-        // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing the name at their own
-        // server.
+        // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing
+        // the name at their own server.
         if let Some(known) = servers
             .get(&name)
             .filter(|known| known.url == server.url && server.secret.is_none())
@@ -369,7 +370,8 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// The bucket of archives, as it must be when the objects' bucket gets this definition. Changes only `layout`.
+    /// The bucket of archives, as it must be when the objects' bucket gets this definition. Changes
+    /// only `layout`.
     pub(super) fn archives_bucket_for(
         &self,
         objects: BucketId,
@@ -385,8 +387,8 @@ impl State {
         )))
     }
 
-    /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes those that it
-    /// declares again.
+    /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes
+    /// those that it declares again.
     fn switch_app(
         &mut self,
         mut app: App,

@@ -1,5 +1,5 @@
-//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be missing from the
-//! timeline.
+//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be
+//! missing from the timeline.
 
 use super::fleets::FleetCommand;
 use super::members::Change;
@@ -241,8 +241,8 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
         DocumentCommand::Put { name, draft } => {
             let action = match (&draft.content, draft.from_ms) {
                 (None, _) => Action::Remove,
-                // A version scheduled for later is audited as `Create`, because it does not replace the current content
-                // yet.
+                // A version scheduled for later is audited as `Create`, because it does not replace
+                // the current content yet.
                 (Some(_), Some(_)) => Action::Create,
                 (Some(_), None) => Action::WriteData,
             };

@@ -1,5 +1,5 @@
-//! Describes each command for the audit log, and says whether it concerns access. The text has names and numbers, never
-//! a secret.
+//! Describes each command for the audit log, and says whether it concerns access. The text has
+//! names and numbers, never a secret.
 
 use crate::access::scope;
 use crate::control::difference::private;
@@ -118,8 +118,8 @@ impl Command {
         !matches!(self, Self::Cluster(Change::Report { .. }))
     }
 
-    /// Whether the command changes who has access, or their rights. Users' actions on their own account are excluded,
-    /// or sign-ins would push out the important entries.
+    /// Whether the command changes who has access, or their rights. Users' actions on their own
+    /// account are excluded, or sign-ins would push out the important entries.
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)
@@ -294,7 +294,8 @@ impl Change {
         }
     }
 
-    /// Whether the change belongs in the access audit log. Changes of membership do; changes of data placement do not.
+    /// Whether the change belongs in the access audit log. Changes of membership do; changes of
+    /// data placement do not.
     fn concerns_access(&self) -> bool {
         match self {
             Self::Invite { .. }

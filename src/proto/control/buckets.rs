@@ -15,8 +15,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// This bucket with another definition. New numbers start a transition in `layout`, during which the old ones apply
-    /// too.
+    /// This bucket with another definition. New numbers start a transition in `layout`, during
+    /// which the old ones apply too.
     pub(super) fn redefined(
         &self,
         definition: Definition,
@@ -44,7 +44,8 @@ impl State {
             .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
-    /// The user's bucket that an internal one belongs to. The name of such a part ends with its owner's id.
+    /// The user's bucket that an internal one belongs to. The name of such a part ends with its
+    /// owner's id.
     pub fn owner_of_part(&self, name: &str) -> Option<&String> {
         let (_, id) = name
             .rsplit_once(['.', '-'])

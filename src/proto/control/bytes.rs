@@ -1,5 +1,5 @@
-//! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting, because deep nesting
-//! would overflow the reader's stack.
+//! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting,
+//! because deep nesting would overflow the reader's stack.
 
 use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditRecord;
@@ -17,7 +17,8 @@ const NESTING_MAX: usize = 2;
 impl Command {
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_vec(self).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here, and any test would find that bug.
+            // Only a type that postcard cannot represent fails here, and any test would find that
+            // bug.
             unreachable!("a command must be representable: {error}")
         })
     }

@@ -1,5 +1,6 @@
-//! A cluster that was restored from a whole backup is a copy until an admin promotes it. The site that made the backup
-//! may still be running, so a copy calls no server, sends nothing and uploads nothing.
+//! A cluster that was restored from a whole backup is a copy until an admin promotes it. The site
+//! that made the backup may still be running, so a copy calls no server, sends nothing and uploads
+//! nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,8 +34,9 @@ impl State {
         }
     }
 
-    /// Whether a task or source waits for the promotion. That includes the app's tasks, because one that writes before
-    /// it calls a server would use up its tries. A task without a `call` runs only if a program connects to take it.
+    /// Whether a task or source waits for the promotion. That includes the app's tasks, because one
+    /// that writes before it calls a server would use up its tries. A task without a `call` runs
+    /// only if a program connects to take it.
     pub fn holds_task(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call.is_some()
     }

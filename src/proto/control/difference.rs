@@ -1,4 +1,5 @@
-//! Describes the change of something that exists: each field that differs, with its old and its new value.
+//! Describes the change of something that exists: each field that differs, with its old and its new
+//! value.
 
 use super::fleets::{self, FleetCommand};
 use super::members::Change;
@@ -15,13 +16,15 @@ use ringfort_base::units::short_duration;
 
 type Fields = Vec<(&'static str, String)>;
 
-/// Marks text that may name a place or a person of the customer. A bundle with pseudonyms hides all of it.
+/// Marks text that may name a place or a person of the customer. A bundle with pseudonyms hides all
+/// of it.
 pub fn private(text: &str) -> String {
     format!("“{}”", text.replace(['“', '”'], "\""))
 }
 
 impl Command {
-    /// Like [`Self::in_words`], but with the old values if the command changes something in `state`.
+    /// Like [`Self::in_words`], but with the old values if the command changes something in
+    /// `state`.
     pub fn in_words_at(&self, state: &State) -> String {
         let plain = || {
             let Self::Cluster(change) = self else {

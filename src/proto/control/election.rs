@@ -1,9 +1,9 @@
-//! The election timer decides when a voter stands for election. The voter waits until it has heard no leader for one
-//! lease plus a random part of another. Each attempt draws that part again, so two voters cannot block each other for
-//! ever.
+//! The election timer decides when a voter stands for election. The voter waits until it has heard
+//! no leader for one lease plus a random part of another. Each attempt draws that part again, so
+//! two voters cannot block each other for ever.
 //!
-//! A pre-vote follows: the voter raises its term only if a majority hears no leader. So a node that was cut off cannot
-//! depose the leader when it returns. A sole voter skips the pre-vote.
+//! A pre-vote follows: the voter raises its term only if a majority hears no leader. So a node that
+//! was cut off cannot depose the leader when it returns. A sole voter skips the pre-vote.
 //!
 //! The caller supplies the random number and the time, in milliseconds of a steady clock.
 
@@ -44,8 +44,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// For one lease a starting node acts as if it had just heard a leader, because it may have promised that before it
-    /// stopped.
+    /// For one lease a starting node acts as if it had just heard a leader, because it may have
+    /// promised that before it stopped.
     pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, draw: u64) -> Self {
         let patience_ms = lease_ms + draw % lease_ms.max(1);
         let heard_ms = Some(now_ms);
@@ -71,7 +71,8 @@ impl ElectionTimer {
         self.wait(now_ms, self.lease_ms, draw);
     }
 
-    /// Takes a hint that the leader is gone. The hint may be wrong, so only the random part of the wait shrinks.
+    /// Takes a hint that the leader is gone. The hint may be wrong, so only the random part of the
+    /// wait shrinks.
     pub fn leader_seems_gone(&mut self) {
         self.patience_ms = self.patience_ms.min(self.lease_ms + self.lease_ms / 8);
     }
@@ -106,7 +107,8 @@ impl ElectionTimer {
             attempt: self.attempts,
             hear_none: BTreeSet::from([self.me]),
         });
-        // If too few answer, retry sooner than the first time, because no leader has been heard for long.
+        // If too few answer, retry sooner than the first time, because no leader has been heard for
+        // long.
         self.wait_with(now_ms, self.lease_ms / 4, draw);
         Some(Step::Ask {
             attempt: self.attempts,

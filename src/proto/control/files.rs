@@ -1,4 +1,5 @@
-//! File buckets within the control state. Each has an internal bucket for its chunks, with the same quorums.
+//! File buckets within the control state. Each has an internal bucket for its chunks, with the same
+//! quorums.
 
 use super::rejection::Reason;
 use super::{Bucket, Refused, State};
@@ -43,7 +44,8 @@ impl State {
         self.add_bucket(chunks_bucket(of), chunks_like(definition));
     }
 
-    /// The bucket of chunks, as it must be when its file bucket gets this definition. Changes only `layout`.
+    /// The bucket of chunks, as it must be when its file bucket gets this definition. Changes only
+    /// `layout`.
     pub(super) fn chunks_bucket_for(
         &self,
         files: BucketId,

@@ -1,4 +1,5 @@
-//! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is stored about a device.
+//! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is
+//! stored about a device.
 
 use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};

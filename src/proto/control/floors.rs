@@ -1,8 +1,10 @@
-//! Keeps fences and document version numbers from repeating after a cluster has lost part of its history.
+//! Keeps fences and document version numbers from repeating after a cluster has lost part of its
+//! history.
 //!
-//! Clients remember numbers that a backup or a recovered control state does not know, even of tasks, registers and
-//! documents that were created later. So all new numbers begin above a floor. A restore sets it by the clock, which
-//! advances faster than numbers are used. A recovery raises it by a jump.
+//! Clients remember numbers that a backup or a recovered control state does not know, even of
+//! tasks, registers and documents that were created later. So all new numbers begin above a floor.
+//! A restore sets it by the clock, which advances faster than numbers are used. A recovery raises
+//! it by a jump.
 
 use super::{Applied, Refused, State};
 use crate::kv::object::Stamp;
@@ -37,7 +39,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// New versions in this bucket sort after it. A restore sets it if a saved version is ahead of the clock.
+    /// New versions in this bucket sort after it. A restore sets it if a saved version is ahead of
+    /// the clock.
     pub fn stamp_floor(&self, bucket: BucketId) -> Option<Stamp> {
         self.sections.stamp_floors.get(&bucket).copied()
     }

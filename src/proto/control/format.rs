@@ -1,5 +1,5 @@
-//! The format level says which commands, bucket kinds, records and peer messages a cluster may use. It only rises, and
-//! only when no machine runs a release below it or can go back to one.
+//! The format level says which commands, bucket kinds, records and peer messages a cluster may use.
+//! It only rises, and only when no machine runs a release below it or can go back to one.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,14 +22,16 @@ pub struct Level(pub u8);
 const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
 
 impl Level {
-    /// All that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is migrated](migrate) before it serves.
+    /// All that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is migrated](migrate)
+    /// before it serves.
     pub const OLDEST: Self = Self(3);
     /// All that release 0.6.0 adds.
     pub const FOUR: Self = Self(4);
     /// The highest that this program reads.
     pub const NEWEST: Self = Self::FOUR;
 
-    /// The highest level that a release reads, as far as this program knows. The default for an unsupported release.
+    /// The highest level that a release reads, as far as this program knows. The default for an
+    /// unsupported release.
     pub fn of(name: &str) -> Self {
         let reached = FIRST_RELEASES
             .into_iter()
@@ -59,8 +61,9 @@ pub struct Format {
 impl Command {
     /// The level that the cluster must have before this command enters its log.
     pub fn level(&self) -> Level {
-        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(OLDEST)` into a loop and then assumes that
-        // every result is at least that level, so a new cluster refuses its first command.
+        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(OLDEST)` into a loop
+        // and then assumes that every result is at least that level, so a new cluster refuses its
+        // first command.
         let mut level = self.own_level();
         let mut current = self;
         while let Self::Ordered { command, .. } | Self::Audited { command, .. } = current {
@@ -70,7 +73,8 @@ impl Command {
         level
     }
 
-    /// The level of this command alone, without the command that it wraps. The default if every cluster takes it.
+    /// The level of this command alone, without the command that it wraps. The default if every
+    /// cluster takes it.
     fn own_level(&self) -> Level {
         if matches!(
             self,
@@ -111,7 +115,8 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the messages of this level. That is enough for one that stores no new format.
+    /// Whether a node understands the messages of this level. That is enough for one that stores no
+    /// new format.
     pub fn understands(&self, node: NodeId, level: Level) -> bool {
         self.level() >= level
             || self

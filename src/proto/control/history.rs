@@ -1,9 +1,10 @@
 //! The history identifies the sequence of log entries that made a control state (ADR 54).
 //!
-//! If a majority of the voters goes back to older disks, it issues terms, indexes and ids a second time, so Raft cannot
-//! distinguish its entries from the lost ones. Therefore each run of a leader begins a *branch* with a random id, and
-//! every entry that is not blank belongs to the last branch. Two logs are equal up to an index if their last such entry
-//! up to there has the same branch and index.
+//! If a majority of the voters goes back to older disks, it issues terms, indexes and ids a second
+//! time, so Raft cannot distinguish its entries from the lost ones. Therefore each run of a leader
+//! begins a *branch* with a random id, and every entry that is not blank belongs to the last
+//! branch. Two logs are equal up to an index if their last such entry up to there has the same
+//! branch and index.
 //!
 //! Source: the timelines of PostgreSQL, and the failover log of Couchbase.
 
@@ -15,7 +16,8 @@ use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::number_of;
 
-/// Bounds the history to about 20 kB. A node that has missed more changes of the leader cannot be compared.
+/// Bounds the history to about 20 kB. A node that has missed more changes of the leader cannot be
+/// compared.
 const BRANCHES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,8 +68,8 @@ impl History {
         }
     }
 
-    /// The lowest bucket number that the two histories may have issued differently. `None` if they have no common part
-    /// that both remember.
+    /// The lowest bucket number that the two histories may have issued differently. `None` if they
+    /// have no common part that both remember.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| {
             other
@@ -132,7 +134,8 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Whether this log has every entry that `other` has applied. `None` if it does not remember that far back.
+    /// Whether this log has every entry that `other` has applied. `None` if it does not remember
+    /// that far back.
     pub fn contains(&self, other: &Self) -> Option<bool> {
         match (
             self.history.tip(other.applied),
@@ -145,7 +148,8 @@ impl Lineage {
         }
     }
 
-    /// Whether each has applied entries that the other lacks. Within one history that cannot happen.
+    /// Whether each has applied entries that the other lacks. Within one history that cannot
+    /// happen.
     pub fn diverges_from(&self, other: &Self) -> bool {
         self.contains(other) == Some(false) && other.contains(self) == Some(false)
     }
@@ -204,7 +208,8 @@ impl HistoryMark {
         parse().unwrap_or((None, bytes))
     }
 
-    /// Whether a node that has applied the entries before `applied` can see that it has another history.
+    /// Whether a node that has applied the entries before `applied` can see that it has another
+    /// history.
     pub fn contradicts(self, history: &History, applied: u64) -> bool {
         let own = history.tip(self.next);
         applied >= self.next
@@ -229,7 +234,8 @@ impl Command {
 }
 
 impl State {
-    /// Applies the command of a log entry. The entry joins the history even if the command is refused.
+    /// Applies the command of a log entry. The entry joins the history even if the command is
+    /// refused.
     pub fn apply_entry(&mut self, index: u64, command: Command) -> Result<Applied, Refused> {
         self.add_to_history(index, command.begins_branch());
         self.apply(command)
@@ -250,8 +256,9 @@ impl State {
             .collect()
     }
 
-    /// The bucket number from which a node must drop its data, before it replaces this state by `new`. `None` if all its
-    /// ids keep their meaning. It has applied the entries before `applied`.
+    /// The bucket number from which a node must drop its data, before it replaces this state by
+    /// `new`. `None` if all its ids keep their meaning. It has applied the entries before
+    /// `applied`.
     pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
         // Only a recovery can make a node leave its history.
         if new.generation <= self.generation {
@@ -263,7 +270,8 @@ impl State {
             .first_disputed_bucket(theirs)
             .filter(|_| own.tip(applied) != theirs.tip(applied));
 
-        // Without a history, only a name shows that an id was issued twice. No bucket is renamed at those levels.
+        // Without a history, only a name shows that an id was issued twice. No bucket is renamed at
+        // those levels.
         let is_disputed = |(name, id): &(&String, _)| {
             new.buckets
                 .iter()
@@ -293,7 +301,8 @@ mod tests {
     use super::{BRANCHES_MAX, History, HistoryMark, Lineage};
     use ringfort_base::codec;
 
-    /// A log in which a digit begins the branch with that id, `b` creates a bucket and `.` is blank. All is applied.
+    /// A log in which a digit begins the branch with that id, `b` creates a bucket and `.` is
+    /// blank. All is applied.
     fn log(entries: &str) -> Lineage {
         let mut history = History::default();
         let mut next_bucket = 1;

@@ -1,8 +1,9 @@
-//! Applies the commands that change the layout: staged and committed plans, reports from nodes, and forced steps
-//! without lost nodes. `proto::cluster::ring` defines the transitions.
+//! Applies the commands that change the layout: staged and committed plans, reports from nodes, and
+//! forced steps without lost nodes. `proto::cluster::ring` defines the transitions.
 //!
-//! Each node computes a plan from the state alone while applying the command. So the output of `ring::claim` is part of
-//! the log's meaning, and a new algorithm needs a new command (docs/internals/adr/0020-members.md).
+//! Each node computes a plan from the state alone while applying the command. So the output of
+//! `ring::claim` is part of the log's meaning, and a new algorithm needs a new command
+//! (docs/internals/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,8 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// A cluster of one grows by itself only to this many owners, because writes on two survive no failure.
+/// A cluster of one grows by itself only to this many owners, because writes on two survive no
+/// failure.
 const GROWN: usize = 3;
 
 /// A plan that waits for an operator.
@@ -111,8 +113,8 @@ impl State {
         }
     }
 
-    /// The numbers on which verdicts for operators are based. Internal buckets, such as the task ledger, must not lower
-    /// them.
+    /// The numbers on which verdicts for operators are based. Internal buckets, such as the task
+    /// ledger, must not lower them.
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.numbers)
@@ -264,8 +266,8 @@ impl State {
         self.void_fences(|_, _| has_lost);
     }
 
-    /// Commits the plan that the members call for. It waits while a partition is finishing a transition, which would
-    /// refuse it.
+    /// Commits the plan that the members call for. It waits while a partition is finishing a
+    /// transition, which would refuse it.
     fn commit_wanted(&mut self) {
         let wanted = self.wanted();
         if wanted == self.layout.nodes
@@ -341,7 +343,8 @@ impl State {
         }
     }
 
-    /// The candidates that the members call for: all that stay. But a single owner remains alone until there are three.
+    /// The candidates that the members call for: all that stay. But a single owner remains alone
+    /// until there are three.
     pub(super) fn wanted(&self) -> BTreeMap<NodeId, Candidate> {
         let owners = self.candidates(|_| true);
         let owners: Vec<NodeId> = owners

@@ -1,5 +1,5 @@
-//! The member list records invites, admissions, departures and each node's announcement. `layout` decides which members
-//! own data.
+//! The member list records invites, admissions, departures and each node's announcement. `layout`
+//! decides which members own data.
 //!
 //! Invariants:
 //! - A node id is never reused. A removed node stays as a tombstone without addresses.
@@ -122,7 +122,8 @@ pub struct Announcement {
     pub name: Option<String>,
 }
 
-/// Whether a plan for joins, leaves and removals waits for an operator. Stored: variants are appended, never reordered.
+/// Whether a plan for joins, leaves and removals waits for an operator. Stored: variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutCommit {
@@ -147,7 +148,8 @@ pub enum Change {
     RemoveInvite {
         id: u64,
     },
-    /// Admits a node. A retry with the same key gets the same id, because the first response may be lost.
+    /// Admits a node. A retry with the same key gets the same id, because the first response may be
+    /// lost.
     Admit(Box<Admission>),
     /// The caller ensures that only the node itself or an admin sends this.
     Announce {
@@ -176,7 +178,8 @@ pub enum Change {
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
-    /// A node's report on its part of the layout. The caller ensures that only the node itself sends this.
+    /// A node's report on its part of the layout. The caller ensures that only the node itself
+    /// sends this.
     Report {
         node: NodeId,
         /// The version that it has journaled and synced.
@@ -283,7 +286,8 @@ impl State {
             .filter(|member| member.state != MemberState::Removed)
     }
 
-    /// Whether the node was removed. An id that this state has not issued yet is not, because the state may be stale.
+    /// Whether the node was removed. An id that this state has not issued yet is not, because the
+    /// state may be stale.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.members
             .get(&node)
@@ -386,8 +390,8 @@ impl State {
         if at_ms >= invite.expires_ms {
             return Err(Refused::NotInvited);
         }
-        // This key was already admitted by another invite. If that node has finished joining, the caller is a copy of
-        // it.
+        // This key was already admitted by another invite. If that node has finished joining, the
+        // caller is a copy of it.
         let mut living = self
             .members
             .iter()
@@ -588,7 +592,8 @@ pub fn is_address(text: &str) -> bool {
         && port.is_some_and(|port| port > 0)
 }
 
-/// These texts go into configurations, logs and pages, so they may contain no control characters or markup.
+/// These texts go into configurations, logs and pages, so they may contain no control characters or
+/// markup.
 fn check_places(addresses: &[String], url: Option<&str>, release: &str) -> Result<(), Refused> {
     let bad = |rule: String| Err(Refused::BadName(rule));
     if addresses.len() > NODE_ADDRESSES_MAX {

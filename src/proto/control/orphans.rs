@@ -1,5 +1,6 @@
-//! Keeps the data of buckets whose entries a single node has lost from its control log. Objects name their bucket only by
-//! its id, so each such bucket gets a new name, and the kind that its objects show. Otherwise its data would be deleted.
+//! Keeps the data of buckets whose entries a single node has lost from its control log. Objects
+//! name their bucket only by its id, so each such bucket gets a new name, and the kind that its
+//! objects show. Otherwise its data would be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -109,12 +110,14 @@ impl State {
         let mut adopted = Vec::new();
 
         for (&number, bucket) in stored.0.range(skipped) {
-            // The previous bucket has also taken this id, for its chunks, its strong fields or its refused states.
+            // The previous bucket has also taken this id, for its chunks, its strong fields or its
+            // refused states.
             if number < self.next_bucket {
                 continue;
             }
 
-            // The strong fields of a map have the id after its own, and the map may have no other values.
+            // The strong fields of a map have the id after its own, and the map may have no other
+            // values.
             let strong_fields_at = |number| self.strong_fields_like(stored.0.get(&number)?);
             let is_previous_free = number > self.next_bucket;
             let (number, kind, strong) = match strong_fields_at(number).filter(|_| is_previous_free)

@@ -1,8 +1,9 @@
-//! Applies the commands by which nodes leave, are replaced or pause. `layout` decides what happens to their data.
+//! Applies the commands by which nodes leave, are replaced or pause. `layout` decides what happens
+//! to their data.
 //!
-//! The proposing node checks a removal against its own view, such as the voters that are up. Two concurrent removals
-//! could each pass and together do harm. So each carries the number of earlier ones (`seen`), and the second is refused
-//! and checked again.
+//! The proposing node checks a removal against its own view, such as the voters that are up. Two
+//! concurrent removals could each pass and together do harm. So each carries the number of earlier
+//! ones (`seen`), and the second is refused and checked again.
 
 use std::collections::BTreeSet;
 
@@ -38,14 +39,15 @@ pub struct Drain {
     pub until_ms: Option<u64>,
 }
 
-/// While handoff is paused, no node starts or continues to copy a partition. Requests and the repair of missed writes
-/// continue.
+/// While handoff is paused, no node starts or continues to copy a partition. Requests and the
+/// repair of missed writes continue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     pub reason: String,
     /// Wall time.
     pub since_ms: u64,
-    /// The wall time at which it ends by itself. A forgotten pause would leave the cluster weakened.
+    /// The wall time at which it ends by itself. A forgotten pause would leave the cluster
+    /// weakened.
     pub until_ms: u64,
 }
 
@@ -185,7 +187,8 @@ impl State {
                 // An earlier change is about to finish; the next command tries again.
                 Err(Refused::Layout(_)) => continue,
                 Ok(_) => {}
-                // There is nothing to take over: the old node leaves and the new one joins normally.
+                // There is nothing to take over: the old node leaves and the new one joins
+                // normally.
                 Err(_) => self.let_go(old, new),
             }
             if let Ok(new) = self.known(new) {

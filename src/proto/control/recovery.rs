@@ -1,6 +1,6 @@
-//! Recovery rebuilds the control state from one survivor after a majority of the voters is lost for good. Their last
-//! decisions are unknown. So recovery reuses nothing that they may have issued, and trusts nothing that rested on their
-//! reports.
+//! Recovery rebuilds the control state from one survivor after a majority of the voters is lost for
+//! good. Their last decisions are unknown. So recovery reuses nothing that they may have issued,
+//! and trusts nothing that rested on their reports.
 
 use crate::migrate::Rule;
 use std::collections::BTreeSet;
@@ -12,12 +12,14 @@ use crate::control::{Refused, State};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
-/// How far a recovery advances the layout version and the epochs: more than any cluster has changes of layout.
+/// How far a recovery advances the layout version and the epochs: more than any cluster has changes
+/// of layout.
 const EPOCHS_AHEAD: u64 = 1 << 32;
-/// Numbers of nodes, tokens, invites and plans that are skipped, because the lost voters may have issued some. It is
-/// small because people read them.
+/// Numbers of nodes, tokens, invites and plans that are skipped, because the lost voters may have
+/// issued some. It is small because people read them.
 const NUMBERS_LEFT_OUT: u64 = 1000;
-/// Skipped bucket numbers. The data of a bucket that was created last is still on disk under its number.
+/// Skipped bucket numbers. The data of a bucket that was created last is still on disk under its
+/// number.
 const BUCKETS_LEFT_OUT: u32 = 1 << 16;
 /// Log entries on disk may name sinks that only the lost voters knew.
 const SINK_IDS_LEFT_OUT: u32 = 1000;
@@ -25,12 +27,14 @@ const SINK_IDS_LEFT_OUT: u32 = 1000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     pub generation: u64,
-    /// Voters that could have continued without the survivor. They are removed and ignored from then on.
+    /// Voters that could have continued without the survivor. They are removed and ignored from
+    /// then on.
     pub lost: BTreeSet<NodeId>,
     pub by: Attribution,
 }
 
-/// The next value of each counter whose ids outlast the control state, in data, on other nodes or in later commands.
+/// The next value of each counter whose ids outlast the control state, in data, on other nodes or
+/// in later commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NextIds {
     pub bucket: u32,
@@ -49,8 +53,8 @@ impl State {
         }
     }
 
-    /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data takes a separate
-    /// command. Fails without a change if the generation is not higher.
+    /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data
+    /// takes a separate command. Fails without a change if the generation is not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery {
             generation,
@@ -110,8 +114,8 @@ impl State {
         self.audit.push(by, what, record, Outcome::Changed);
     }
 
-    /// Skips every number that lost entries may have issued. They may include earlier recoveries, so `adopted` is the
-    /// highest layout version that the node is known to have had.
+    /// Skips every number that lost entries may have issued. They may include earlier recoveries,
+    /// so `adopted` is the highest layout version that the node is known to have had.
     pub fn skip_lost_ids(&mut self, adopted: u64) {
         for _ in 0..=(adopted / EPOCHS_AHEAD).saturating_sub(self.recoveries()) {
             self.leave_out();

@@ -1,4 +1,5 @@
-//! Strong buckets and registers within the control state: what they refuse, and the floors of fences.
+//! Strong buckets and registers within the control state: what they refuse, and the floors of
+//! fences.
 
 use super::rejection::Reason;
 use super::{Applied, Bucket, Refused, State};
@@ -79,8 +80,8 @@ impl State {
         self.sections.fences.floors.insert(id, floor);
     }
 
-    /// The bucket of a register's refused states, if it must change for the register to have this definition. Changes only
-    /// `layout`.
+    /// The bucket of a register's refused states, if it must change for the register to have this
+    /// definition. Changes only `layout`.
     pub(super) fn refused_bucket_for(
         &self,
         register: BucketId,
@@ -125,7 +126,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Ends all fences of the registers whose rows may have gone back, and the lives that hold ids there.
+    /// Ends all fences of the registers whose rows may have gone back, and the lives that hold ids
+    /// there.
     pub(super) fn void_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
         let registers = self
             .buckets

@@ -1,6 +1,6 @@
-//! Restores a bucket in place. The restore fills a staging bucket, and one command then gives it the name of the
-//! existing bucket. Both are closed meanwhile. So an interruption leaves the old content whole, and no write is
-//! acknowledged that the switch would discard.
+//! Restores a bucket in place. The restore fills a staging bucket, and one command then gives it
+//! the name of the existing bucket. Both are closed meanwhile. So an interruption leaves the old
+//! content whole, and no write is acknowledged that the switch would discard.
 
 use super::rejection::Reason;
 use super::restore::{Unfinished, marker_of};
@@ -37,7 +37,8 @@ impl State {
         restore.is_some_and(|restore| restore.closed.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. Unlike other closed buckets, it holds acknowledged writes.
+    /// Refuses to remove a bucket that is being replaced. Unlike other closed buckets, it holds
+    /// acknowledged writes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());

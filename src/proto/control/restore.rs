@@ -1,10 +1,12 @@
 //! Records unfinished restores in the control state, and decides whether a restore may start.
 //!
-//! A restore closes its buckets before it creates them, and opens each when its values are on disk. So a closed bucket
-//! holds no acknowledged write, and the next attempt may empty it. The exception is in [`super::replace`].
+//! A restore closes its buckets before it creates them, and opens each when its values are on disk.
+//! So a closed bucket holds no acknowledged write, and the next attempt may empty it. The exception
+//! is in [`super::replace`].
 //!
-//! The record is a hidden, empty bucket, because every release can store and replicate one. Its first column names the
-//! attempt (`NODE/NUMBER`), and the others name the closed buckets. Once some are open, a column `=TIME` names the backup.
+//! The record is a hidden, empty bucket, because every release can store and replicate one. Its
+//! first column names the attempt (`NODE/NUMBER`), and the others name the closed buckets. Once
+//! some are open, a column `=TIME` names the backup.
 
 use std::collections::BTreeSet;
 
@@ -105,7 +107,8 @@ pub enum Obstacle {
     TooManyBuckets,
 }
 
-/// The marker of a restore into this bucket, or of a whole backup. The same command finds the same marker.
+/// The marker of a restore into this bucket, or of a whole backup. The same command finds the same
+/// marker.
 pub fn marker_of(bucket: Option<&str>) -> String {
     match bucket {
         None => format!("{MARKER_PREFIX}{WHOLE}"),
@@ -173,8 +176,8 @@ impl Unfinished {
             .collect()
     }
 
-    /// Stores this record in place of `old`. The command fails after any change, because a stale record would close a
-    /// bucket that has been opened since.
+    /// Stores this record in place of `old`. The command fails after any change, because a stale
+    /// record would close a bucket that has been opened since.
     pub fn replacing(self, old: &Self) -> Command {
         Command::UpdateRestore {
             old: Box::new(old.clone()),
@@ -254,8 +257,8 @@ impl State {
         self.set_columns(new.marker.clone(), new.columns())
     }
 
-    /// Decides how a restore with this marker may fill `targets` from the backup of the time `made`. Fails if it would
-    /// replace or mix with existing data.
+    /// Decides how a restore with this marker may fill `targets` from the backup of the time
+    /// `made`. Fails if it would replace or mix with existing data.
     pub fn plan_restore(
         &self,
         marker: &str,

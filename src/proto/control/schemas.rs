@@ -1,4 +1,5 @@
-//! What the control state knows of the fields in a bucket's values: which are strong, and which have an index.
+//! What the control state knows of the fields in a bucket's values: which are strong, and which
+//! have an index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -296,7 +297,8 @@ impl State {
         );
     }
 
-    /// The bucket of a map's strong fields, as it must be when the map gets this definition. Changes only `layout`.
+    /// The bucket of a map's strong fields, as it must be when the map gets this definition.
+    /// Changes only `layout`.
     pub(super) fn strong_bucket_for(
         &self,
         map: BucketId,

@@ -5,7 +5,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// It is stored in the control state. Keep it out of views, the audit and backups, and add it to the bundle's scan.
+/// It is stored in the control state. Keep it out of views, the audit and backups, and add it to
+/// the bundle's scan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub struct Secret(String);

@@ -1,5 +1,5 @@
-//! The settings that hold on all machines. The state keeps them as text: the layer `config` knows the keys and checks
-//! the values, so a release can add a key without a new format.
+//! The settings that hold on all machines. The state keeps them as text: the layer `config` knows
+//! the keys and checks the values, so a release can add a key without a new format.
 
 use std::collections::BTreeMap;
 

@@ -288,7 +288,8 @@ impl State {
     /// Refuses to remove a bucket with a sink, because its undelivered changes would go with it.
     pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
-        // The next attempt of an interrupted restore removes its buckets, and restores their sinks again.
+        // The next attempt of an interrupted restore removes its buckets, and restores their sinks
+        // again.
         if self
             .unfinished_restores()
             .any(|restore| restore.closed.contains(bucket))

@@ -135,8 +135,9 @@ impl State {
         Ok(())
     }
 
-    /// Whether this site has objects that a restore has set back, and whose puts would reach the other site in `bucket`.
-    /// Objects that number their puts would use the numbers from after the backup again.
+    /// Whether this site has objects that a restore has set back, and whose puts would reach the
+    /// other site in `bucket`. Objects that number their puts would use the numbers from after the
+    /// backup again.
     pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);

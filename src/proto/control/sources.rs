@@ -1,4 +1,5 @@
-//! Applies the commands of sources, and keeps other commands from breaking a source's task or bucket.
+//! Applies the commands of sources, and keeps other commands from breaking a source's task or
+//! bucket.
 
 use crate::control::format::Level;
 use crate::control::rejection::Reason;

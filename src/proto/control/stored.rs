@@ -4,8 +4,9 @@
 //! [the base fields] [update] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
-//! Unused parts at the end are left out, so an older release can read the state as long as no newer part is in use.
-//! Every new part is a section. Bytes that do not decode, and an unknown tag, are errors.
+//! Unused parts at the end are left out, so an older release can read the state as long as no newer
+//! part is in use. Every new part is a section. Bytes that do not decode, and an unknown tag, are
+//! errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -63,7 +64,8 @@ const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
 const APP_SITE: u32 = 19;
 const STAMP_FLOORS: u32 = 20;
-/// The section for the records of both audit chains, because the stored form of an entry cannot gain a field.
+/// The section for the records of both audit chains, because the stored form of an entry cannot
+/// gain a field.
 const AUDIT_RECORDS: u32 = 21;
 const APP_SECRETS: u32 = 22;
 const USER_GROUPS: u32 = 23;
@@ -89,19 +91,21 @@ pub struct Sections {
     pub fences: Shared<Fences>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// The hashes and names of removed tokens, the latest first. They grant nothing, and only identify devices that
-    /// still use them.
+    /// The hashes and names of removed tokens, the latest first. They grant nothing, and only
+    /// identify devices that still use them.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a whole backup was last restored here, or 0. New fencing tokens and version numbers begin above it.
+    /// When a whole backup was last restored here, or 0. New fencing tokens and version numbers
+    /// begin above it.
     pub restored_ms: u64,
-    /// From this id on, a bucket's name scopes its idempotency keys. An older bucket keeps using its id.
+    /// From this id on, a bucket's name scopes its idempotency keys. An older bucket keeps using
+    /// its id.
     pub first_bucket_scoped_by_name: Option<BucketId>,
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
-    /// The credentials of sinks, by sink name. They are kept here because the stored form of a sink cannot gain a
-    /// field.
+    /// The credentials of sinks, by sink name. They are kept here because the stored form of a sink
+    /// cannot gain a field.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
     pub trust: Shared<Trust>,
     pub app_site: Shared<AppStateV3>,
@@ -119,7 +123,8 @@ pub struct Sections {
     pub history: Shared<History>,
     /// See [`Chain::Sessions`](crate::access::audit::Chain::Sessions).
     pub session_audit: Log,
-    /// The package that was applied last, if it has been rolled back or removed since. Its set-up is still in place.
+    /// The package that was applied last, if it has been rolled back or removed since. Its set-up
+    /// is still in place.
     pub rolled_back_package: Option<PackageId>,
 }
 
@@ -344,8 +349,8 @@ impl<'de> Visitor<'de> for StateVisitor {
         let BaseFields(state) = parts
             .next_element()?
             .ok_or_else(|| A::Error::custom("no state"))?;
-        // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts from those bytes
-        // then distinguishes a missing part from a corrupt one.
+        // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts
+        // from those bytes then distinguishes a missing part from a corrupt one.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
         decode_tail(state, &tail)
             .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))

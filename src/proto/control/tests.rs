@@ -511,7 +511,8 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
     for command in &given {
         state.apply(ordered(Via::Session, command.clone())).unwrap();
     }
-    // What whoever has a password, or none, does again and again: buckets, their own account, guesses.
+    // What whoever has a password, or none, does again and again: buckets, their own account,
+    // guesses.
     for round in 0..AUDIT_ENTRIES_MAX as u64 / 5 + 20 {
         let own = Session {
             user: name(),

@@ -1,4 +1,5 @@
-//! Which key each member has, and the replacement of the cluster's authority (ADR 41). No private key enters this state.
+//! Which key each member has, and the replacement of the cluster's authority (ADR 41). No private
+//! key enters this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +13,16 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// Vouchers that a node shows. It needs more than one only for a member that missed its admitter's admission too.
+/// Vouchers that a node shows. It needs more than one only for a member that missed its admitter's
+/// admission too.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     /// Public keys. A pin never changes.
     pub pins: BTreeMap<NodeId, Vec<u8>>,
-    /// All members were pinned at some time. Since then the authority's signature alone admits nobody.
+    /// All members were pinned at some time. Since then the authority's signature alone admits
+    /// nobody.
     pub is_enforced: bool,
     /// The last one.
     pub replacement: Option<Replacement>,
@@ -113,8 +116,8 @@ impl TrustCommand {
 }
 
 impl State {
-    /// Whether a peer that has proved this key is that node. The transport refuses a removed one by itself.
-    /// `vouchers` begin with the peer's own, and go on with those of its admitters.
+    /// Whether a peer that has proved this key is that node. The transport refuses a removed one by
+    /// itself. `vouchers` begin with the peer's own, and go on with those of its admitters.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
         let Trust {
             pins, is_enforced, ..
@@ -172,7 +175,8 @@ impl State {
         })
     }
 
-    /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned member was removed.
+    /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned
+    /// member was removed.
     pub fn needs_pin_of(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()

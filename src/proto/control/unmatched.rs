@@ -1,5 +1,5 @@
-//! Warns of a token's area or a fleet's pattern that matches nothing. It may be meant for later, but is more often
-//! mistyped.
+//! Warns of a token's area or a fleet's pattern that matches nothing. It may be meant for later,
+//! but is more often mistyped.
 
 use super::State;
 use crate::access::fleet::{self, Definition};

@@ -1,13 +1,15 @@
-//! A rollout updates all machines to another release. It has no leader: each machine reads this state and takes its own
-//! next step ([`Rollout::next_action`]). So the rollout continues whichever machine dies.
+//! A rollout updates all machines to another release. It has no leader: each machine reads this
+//! state and takes its own next step ([`Rollout::next_action`]). So the rollout continues whichever
+//! machine dies.
 //!
 //! Invariants:
 //! - Only one machine is away at a time. A rollback does not wait for one that is down.
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
 //!
-//! Two releases apply these commands side by side, and replay each other's log. So a rule of `State::update` may
-//! change only together with the format level. A rule of [`Rollout::next_action`] may change in any release.
+//! Two releases apply these commands side by side, and replay each other's log. So a rule of
+//! `State::update` may change only together with the format level. A rule of
+//! [`Rollout::next_action`] may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +28,8 @@ pub mod preview;
 #[cfg(test)]
 mod tests;
 
-/// Marks the reason of a failed update. Two releases apply the same control log, so both must look for this phrase.
+/// Marks the reason of a failed update. Two releases apply the same control log, so both must look
+/// for this phrase.
 pub const CRASH_LOOP: &str = "crashed at every start";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -143,7 +146,8 @@ pub enum Action {
     Report(Progress),
     /// Restart with the release.
     Switch,
-    /// Restart with the previous release, because the new one crashed at every start on that machine.
+    /// Restart with the previous release, because the new one crashed at every start on that
+    /// machine.
     FallBack {
         with: NodeId,
     },
@@ -159,8 +163,8 @@ impl Update {
         open.flat_map(|rollout| [rollout.before.as_str(), rollout.release.as_str()])
     }
 
-    /// Whether no machine will go back from this release any more. An outdated state never claims that wrongly, because
-    /// it requires the rollout to name the release.
+    /// Whether no machine will go back from this release any more. An outdated state never claims
+    /// that wrongly, because it requires the rollout to name the release.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let is_way_back = release
@@ -185,7 +189,8 @@ impl Rollout {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
         // An operator may have installed a newer release by hand.
         let is_done = !goes_back && !release::is_newer(&self.release, local.running);
-        // Machines leave a bad release in the order of their ids. Each announces its release when it is back.
+        // Machines leave a bad release in the order of their ids. Each announces its release when
+        // it is back.
         let leaves_next = || {
             let runs_it = |(id, member): &(&NodeId, &Member)| {
                 let is_out = local.down.contains(id)
@@ -270,7 +275,8 @@ impl Rollout {
         (self.stage != Stage::Finished && running == newer).then_some(older)
     }
 
-    /// A machine on which the release crashed repeatedly after its test, and which runs the previous release again.
+    /// A machine on which the release crashed repeatedly after its test, and which runs the
+    /// previous release again.
     fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let is_there = |node| {
             members
@@ -320,7 +326,8 @@ impl Rollout {
 }
 
 impl State {
-    /// The release whose formats may be written, because all machines read them even after a rollback.
+    /// The release whose formats may be written, because all machines read them even after a
+    /// rollback.
     pub fn agreed_release(&self) -> &str {
         let members = self
             .members

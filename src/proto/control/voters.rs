@@ -1,8 +1,10 @@
-//! Chooses the voters of the control group. A cluster has one voter below three members and three from then on, in
-//! different zones if possible. All other members are learners, which copy the state but do not vote.
+//! Chooses the voters of the control group. A cluster has one voter below three members and three
+//! from then on, in different zones if possible. All other members are learners, which copy the
+//! state but do not vote.
 //!
-//! A voter that is up stays. A caught-up learner replaces one that is down for long, leaves or was removed. Changes
-//! happen one at a time and never pass through two voters, because two survive no failure.
+//! A voter that is up stays. A caught-up learner replaces one that is down for long, leaves or was
+//! removed. Changes happen one at a time and never pass through two voters, because two survive no
+//! failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +13,8 @@ use ringfort_base::id::NodeId;
 
 /// The number of voters, once the cluster has this many members.
 pub const VOTERS: usize = 3;
-/// How long a voter is down before it is replaced: longer than the restart of a machine with a fast disk, and much
-/// shorter than the usual time to a second failure.
+/// How long a voter is down before it is replaced: longer than the restart of a machine with a fast
+/// disk, and much shorter than the usual time to a second failure.
 pub const VOTER_LOST_MS: u64 = 30_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,8 +50,8 @@ pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> 
         .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
 }
 
-/// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says how long each member
-/// has been down, as `leader` sees it.
+/// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says
+/// how long each member has been down, as `leader` sees it.
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
     down_ms: &BTreeMap<NodeId, u64>,
@@ -102,7 +104,8 @@ impl Choice<'_> {
         } else {
             self.choose(voters, count)
         };
-        // A voter gets every secret, so a removed one must not wait for a successor. Without it the other two survive no failure either.
+        // A voter gets every secret, so a removed one must not wait for a successor. Without it the
+        // other two survive no failure either.
         let keeps_removed =
             wanted == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed {
@@ -112,7 +115,8 @@ impl Choice<'_> {
         }
     }
 
-    /// Prefers the current voters, and the leader above all. Keeps them all if there are too few candidates.
+    /// Prefers the current voters, and the leader above all. Keeps them all if there are too few
+    /// candidates.
     fn choose(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
         let mut order: Vec<_> = voters
             .iter()
@@ -181,7 +185,8 @@ impl Choice<'_> {
     }
 }
 
-/// Checks that the group keeps a majority without this voter while others are down. The error explains the numbers.
+/// Checks that the group keeps a majority without this voter while others are down. The error
+/// explains the numbers.
 pub fn may_remove(
     state: &State,
     node: NodeId,

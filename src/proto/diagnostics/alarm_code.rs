@@ -1,4 +1,5 @@
-//! The alarm codes form a closed set. One row for each code gives its name, severity, delays and possible causes.
+//! The alarm codes form a closed set. One row for each code gives its name, severity, delays and
+//! possible causes.
 
 use std::fmt;
 
@@ -208,8 +209,8 @@ impl CodeSet {
     /// Not an alarm: the node asks others to take over its work.
     const IMPAIRED: u128 = 1 << 63;
 
-    /// The codes that gossip may carry at this level. Below level 4 a peer may decode the set as a `u64`, which postcard
-    /// encodes as the same varint.
+    /// The codes that gossip may carry at this level. Below level 4 a peer may decode the set as a
+    /// `u64`, which postcard encodes as the same varint.
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
         if level >= Level::FOUR {
@@ -348,8 +349,8 @@ impl Code {
             Self::IndexFailed => {
                 critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone])
             }
-            // Here and for `NoControl`: a starting node has not heard the others yet, and a change of voters or owners
-            // takes a moment.
+            // Here and for `NoControl`: a starting node has not heard the others yet, and a change
+            // of voters or owners takes a moment.
             Self::NoQuorum => critical(
                 6,
                 "no_quorum",
@@ -418,7 +419,8 @@ impl Code {
                     Self::MemoryShort,
                     Self::Starved,
                 ]),
-            // Requests hit the record only now and then, so the alarm stays until none has for a long time.
+            // Requests hit the record only now and then, so the alarm stays until none has for a
+            // long time.
             Self::CorruptRecord => critical(
                 14,
                 "corrupt_record",
@@ -650,7 +652,8 @@ impl Code {
         }
     }
 
-    /// Whether it concerns how the cluster is used, not a fault of a machine. Only its cause names the token, bucket or job.
+    /// Whether it concerns how the cluster is used, not a fault of a machine. Only its cause names
+    /// the token, bucket or job.
     pub fn is_of_use(self) -> bool {
         matches!(
             self,
@@ -700,7 +703,8 @@ impl Code {
         self.row().severity
     }
 
-    /// A finding that was already measured over time is raised at once. A yes-or-no condition is cleared at once.
+    /// A finding that was already measured over time is raised at once. A yes-or-no condition is
+    /// cleared at once.
     pub fn patience(self) -> Patience {
         self.row().patience
     }

@@ -1,12 +1,14 @@
-//! Recognises dates that a wrong clock left in logs, timelines, charts and reports. Without this, what a machine wrote while its
-//! clock was a year ahead would count as the newest for a year.
+//! Recognises dates that a wrong clock left in logs, timelines, charts and reports. Without this,
+//! what a machine wrote while its clock was a year ahead would count as the newest for a year.
 
 use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 
-/// 2026-01-01, before the first release. A machine without a working clock battery starts with an earlier date.
+/// 2026-01-01, before the first release. A machine without a working clock battery starts with an
+/// earlier date.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
 
-/// How far a right date can be ahead of the clock: stamps follow those of peers, and the clock may be adjusted meanwhile.
+/// How far a right date can be ahead of the clock: stamps follow those of peers, and the clock may
+/// be adjusted meanwhile.
 pub const AHEAD_MS_MAX: u64 = 2 * LOG_AHEAD_MS_MAX;
 
 /// Whether a clock that shows this date is certainly behind.
@@ -14,7 +16,8 @@ pub fn is_too_early(at_ms: u64) -> bool {
     at_ms < EARLIEST_MS
 }
 
-/// The latest date that a right clock can have written. None if this clock is behind: all real dates would lie after it.
+/// The latest date that a right clock can have written. None if this clock is behind: all real
+/// dates would lie after it.
 pub fn latest_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }

@@ -1,6 +1,6 @@
-//! Defines the diagnostic requests between nodes, such as those for crash reports, log lines and the timeline. Content
-//! travels as the JSON that is on disk, so a later release can read an earlier one's. The node that shows it parses and
-//! bounds it.
+//! Defines the diagnostic requests between nodes, such as those for crash reports, log lines and
+//! the timeline. Content travels as the JSON that is on disk, so a later release can read an
+//! earlier one's. The node that shows it parses and bounds it.
 
 use serde::{Deserialize, Serialize};
 
@@ -93,7 +93,8 @@ pub enum Question {
     Load,
     /// The wall time that the node trusts.
     TrustedTime,
-    /// Whether a check that began at most so long ago found all tables of the index intact. Starts one if there was none.
+    /// Whether a check that began at most so long ago found all tables of the index intact. Starts
+    /// one if there was none.
     TablesIntact {
         max_age_ms: u64,
     },

@@ -1,5 +1,6 @@
-//! The typed parts of alarms and timeline entries. Code branches only on these facts, never on the display texts. Nodes
-//! exchange the facts as JSON, so fields may be added but not removed or renamed.
+//! The typed parts of alarms and timeline entries. Code branches only on these facts, never on the
+//! display texts. Nodes exchange the facts as JSON, so fields may be added but not removed or
+//! renamed.
 
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -18,14 +19,15 @@ pub struct AlarmFacts {
     /// The fleet whose definition causes the alarm. Its name is empty if the fleet was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limiting_fleet: Option<Resource>,
-    /// When each cause began, in milliseconds since 1970. An alarm can gain a cause long after it was raised.
+    /// When each cause began, in milliseconds since 1970. An alarm can gain a cause long after it
+    /// was raised.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub onsets_ms: Vec<u64>,
     /// The name of the machine that has raised this alarm about itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// A hash of the cause's text without its numbers, so that the same cause matches across machines. Null if gossip
-    /// has delivered only the alarm's code.
+    /// A hash of the cause's text without its numbers, so that the same cause matches across
+    /// machines. Null if gossip has delivered only the alarm's code.
     pub digest: Option<u32>,
 }
 
@@ -81,8 +83,8 @@ impl From<AuditRecord> for EventFacts {
     }
 }
 
-/// The category of a crash's cause, which links the crash to related timeline entries. `unrecorded` means that the node
-/// left no report.
+/// The category of a crash's cause, which links the crash to related timeline entries. `unrecorded`
+/// means that the node left no report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CrashCause {
@@ -92,7 +94,8 @@ pub enum CrashCause {
     Other,
 }
 
-/// Deserializes facts as `None` if a later release has added a variant, so that their alarm or entry is still shown.
+/// Deserializes facts as `None` if a later release has added a variant, so that their alarm or
+/// entry is still shown.
 pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     from: D,
 ) -> Result<Option<T>, D::Error> {

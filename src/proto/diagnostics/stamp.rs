@@ -1,6 +1,6 @@
-//! A hybrid logical clock follows the wall clock but never contradicts causality. A stamp has 48 bits of milliseconds
-//! and a 16-bit counter. A node advances past every stamp that it receives (Kulkarni 2014, "Logical physical clocks").
-//! The caller holds the last stamp.
+//! A hybrid logical clock follows the wall clock but never contradicts causality. A stamp has 48
+//! bits of milliseconds and a 16-bit counter. A node advances past every stamp that it receives
+//! (Kulkarni 2014, "Logical physical clocks"). The caller holds the last stamp.
 
 use std::fmt;
 
@@ -35,8 +35,8 @@ impl Stamp {
         Self(Self::of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Resets the stamp if the clock was set far back. Otherwise all lines would get the same wrong date until the
-    /// clock caught up.
+    /// Resets the stamp if the clock was set far back. Otherwise all lines would get the same wrong
+    /// date until the clock caught up.
     #[must_use]
     pub fn unless_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {

@@ -1,6 +1,7 @@
 //! The routing table: a document whose rules say where a device's request goes.
 //!
-//! A rule names one path, or with a final `*` all paths that begin so. An exact rule wins, then the longest prefix.
+//! A rule names one path, or with a final `*` all paths that begin so. An exact rule wins, then the
+//! longest prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Decides when a site contacts its vendor: at an interval, sooner after a change, and again after a failure. Times are
-//! those of a monotonic clock.
+//! Decides when a site contacts its vendor: at an interval, sooner after a change, and again after
+//! a failure. Times are those of a monotonic clock.
 
 /// The delay before the first retry. It doubles up to the interval.
 const RETRY_MS: u64 = 60_000;

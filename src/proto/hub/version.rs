@@ -1,8 +1,9 @@
-//! The order of offered versions. The hub has the same rule (`compare` in `docs/examples/hub/app.js`), and the tests of both
-//! check the same list.
+//! The order of offered versions. The hub has the same rule (`compare` in
+//! `docs/examples/hub/app.js`), and the tests of both check the same list.
 //!
-//! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0, a label makes it a pre-release, digits
-//! in a label count as numbers, and the build is ignored. Any other text has no order.
+//! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0, a label makes it
+//! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text has
+//! no order.
 
 /// No version is longer, so numbers of this width compare as texts do.
 const NUMBER_WIDTH: usize = 64;

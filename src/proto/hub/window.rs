@@ -12,7 +12,8 @@ const MINUTES_MIN: u16 = 15;
 const FORM: &str =
     "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
 
-/// `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs to the day on which it opens.
+/// `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs to the day on which it
+/// opens.
 #[derive(Debug, Clone)]
 pub struct Window {
     /// From Monday on.

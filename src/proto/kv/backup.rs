@@ -1,4 +1,5 @@
-//! Schedules automatic backups. Nodes start at evenly spaced times to avoid overlap, but none waits for another.
+//! Schedules automatic backups. Nodes start at evenly spaced times to avoid overlap, but none waits
+//! for another.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -12,7 +13,8 @@ pub const ENCRYPTED: &str = ".age";
 
 /// A clock that was corrected by less than this causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// After so long a gap the clock may be wrong, and a backup then lacks the values that only seem expired.
+/// After so long a gap the clock may be wrong, and a backup then lacks the values that only seem
+/// expired.
 const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup that this node made of this cluster.
@@ -33,7 +35,8 @@ pub struct Schedule<Dir = PathBuf> {
 }
 
 impl<Dir> Schedule<Dir> {
-    /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last backup.
+    /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last
+    /// backup.
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
         newest_ms < self.last_turn_ms(now_ms, turn)
     }
@@ -53,15 +56,16 @@ impl<Dir> Schedule<Dir> {
         now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
-    /// The time of the newest backup. Files from the future are ignored: the clock was wrong then, or is wrong now.
+    /// The time of the newest backup. Files from the future are ignored: the clock was wrong then,
+    /// or is wrong now.
     pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
         times
             .filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE)))
             .max()
     }
 
-    /// The times of the backups that `new` displaces. It never displaces a later backup, and an empty backup displaces
-    /// only empty ones.
+    /// The times of the backups that `new` displaces. It never displaces a later backup, and an
+    /// empty backup displaces only empty ones.
     pub fn pushed_out(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
         saved.retain(|old| old.at_ms < new.at_ms);
         let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
@@ -77,7 +81,8 @@ impl<Dir> Schedule<Dir> {
             .collect()
     }
 
-    /// Whether a backup was missed since the last good one. Half an interval is allowed for the backup itself.
+    /// Whether a backup was missed since the last good one. Half an interval is allowed for the
+    /// backup itself.
     pub fn is_too_old(&self, good_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(good_ms) > 2 * millis(self.every) + millis(self.every) / 2
     }

@@ -48,10 +48,11 @@ impl Kind {
     }
 }
 
-/// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to place a key.
+/// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to
+/// place a key.
 const PREFIX_BIT: u32 = 1 << 30;
-/// Set in the id of an internal bucket whose keys lie with those of another bucket. As in a log, the last byte of each
-/// key is its partition. Needs format level 4.
+/// Set in the id of an internal bucket whose keys lie with those of another bucket. As in a log,
+/// the last byte of each key is its partition. Needs format level 4.
 pub const PLACED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
@@ -215,7 +216,8 @@ impl Definition {
         *self == Self::default()
     }
 
-    /// Whether a read may miss an acked write (`R + W <= N`). The console and the receipt show this.
+    /// Whether a read may miss an acked write (`R + W <= N`). The console and the receipt show
+    /// this.
     pub fn is_weak(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }

@@ -1,4 +1,5 @@
-//! Actors, dots, version vectors and contexts, and how they compare. `object` uses them to keep or drop values.
+//! Actors, dots, version vectors and contexts, and how they compare. `object` uses them to keep or
+//! drop values.
 //!
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
@@ -18,9 +19,10 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// The actor under which this one writes in a bucket. Counters are per partition, and a bucket that is created again puts
-    /// each key into another partition. One actor for both buckets would repeat its dots there: ETags would repeat, and an
-    /// old object from a second site would cover new writes.
+    /// The actor under which this one writes in a bucket. Counters are per partition, and a bucket
+    /// that is created again puts each key into another partition. One actor for both buckets would
+    /// repeat its dots there: ETags would repeat, and an old object from a second site would cover
+    /// new writes.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -100,9 +102,9 @@ impl VersionVector {
     }
 }
 
-/// The writes to one key that a client or replica has seen: a version vector plus single dots. A client that wrote
-/// without reading has seen its own write but not the earlier ones. A version vector alone would cover those too, and
-/// the next write would drop them unread.
+/// The writes to one key that a client or replica has seen: a version vector plus single dots. A
+/// client that wrote without reading has seen its own write but not the earlier ones. A version
+/// vector alone would cover those too, and the next write would drop them unread.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     runs: VersionVector,
@@ -124,7 +126,8 @@ impl Context {
         self.runs.0.len() + self.apart.len()
     }
 
-    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because it has seen them all.
+    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because it
+    /// has seen them all.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.apart.retain(|apart| !self.runs.covers(*apart));
@@ -163,8 +166,8 @@ impl Context {
         }
     }
 
-    /// Whether this context covers all that `other` covers. Only a run can include a run, because single dots may have
-    /// gaps.
+    /// Whether this context covers all that `other` covers. Only a run can include a run, because
+    /// single dots may have gaps.
     pub fn includes(&self, other: &Self) -> bool {
         let run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
         other.apart.iter().all(|dot| self.covers(*dot)) && other.runs.0.iter().all(run)

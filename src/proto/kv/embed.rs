@@ -1,5 +1,6 @@
-//! Decides which values go into an event or a list as JSON. Its reader parses the values of many devices in one call, so one
-//! value that its parser refuses would hide all others. RFC 8259 lets parsers limit depth and numbers, and all do.
+//! Decides which values go into an event or a list as JSON. Its reader parses the values of many
+//! devices in one call, so one value that its parser refuses would hide all others. RFC 8259 lets
+//! parsers limit depth and numbers, and all do.
 
 use serde_json::value::RawValue;
 
@@ -51,7 +52,8 @@ pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// A fast path for most readings: too short for any limit, and without escapes, exponents and reserved names.
+/// A fast path for most readings: too short for any limit, and without escapes, exponents and
+/// reserved names.
 fn is_plain(json: &[u8]) -> bool {
     // Without an early exit, the loop is vectorised.
     let is_special = |found, (before, byte): (&u8, &u8)| {

@@ -1,12 +1,13 @@
-//! Forwards a write to an owner of its key, because only an owner may mint a version. A forwarded write is never
-//! forwarded again, which limits the nodes that can apply it.
+//! Forwards a write to an owner of its key, because only an owner may mint a version. A forwarded
+//! write is never forwarded again, which limits the nodes that can apply it.
 //!
-//! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the next owner gets the
-//! write. The operation id stays the same, which reveals the duplicate if both apply it. Two adds to a counter would
-//! both count, so a write to a map is forwarded [`Forward::once`].
+//! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the
+//! next owner gets the write. The operation id stays the same, which reveals the duplicate if both
+//! apply it. Two adds to a counter would both count, so a write to a map is forwarded
+//! [`Forward::once`].
 //!
-//! An owner that was passed over may only be slow, and its result still counts. So the forward waits a while for it when
-//! no other owner is left.
+//! An owner that was passed over may only be slow, and its result still counts. So the forward
+//! waits a while for it when no other owner is left.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,8 @@ use crate::mutant::Mutant;
 
 /// How long an owner may take to confirm receipt: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
-/// A forward waits at least this long before it gives up on slow owners: as long as a write waits for its quorum.
+/// A forward waits at least this long before it gives up on slow owners: as long as a write waits
+/// for its quorum.
 const TIMEOUT_MS: u64 = QUORUM_WAIT_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +28,8 @@ pub enum Input {
     Received,
     /// The owner has done nothing and will do nothing. Another owner may try.
     NotDone,
-    /// The owner took the write but stored nothing, because of a local fault. Another owner may try.
+    /// The owner took the write but stored nothing, because of a local fault. Another owner may
+    /// try.
     Undone,
     /// The owner rejects the write and stores nothing. Every other owner would do the same.
     Failed,
@@ -115,8 +118,8 @@ impl Forward {
         });
     }
 
-    /// Ignores input from an owner that was passed over. Its result still counts: the driver takes the first from any
-    /// owner.
+    /// Ignores input from an owner that was passed over. Its result still counts: the driver takes
+    /// the first from any owner.
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
         if self.over || self.owners.get(self.asked.saturating_sub(1)) != Some(&from) {
             return;
@@ -127,8 +130,8 @@ impl Forward {
                 self.next_at_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::NotDone => {
-                // An owner that confirmed receipt is rejecting a duplicate of the forward, and may apply the first
-                // copy.
+                // An owner that confirmed receipt is rejecting a duplicate of the forward, and may
+                // apply the first copy.
                 self.perhaps_done |= self.received;
                 self.ask_next(now_ms);
             }

@@ -1,12 +1,12 @@
-//! An index finds keys by a field of their JSON values. Each owner derives its rows from the objects that it holds, and
-//! nothing of them is replicated (`docs/internals/adr/0033-indexes.md`).
+//! An index finds keys by a field of their JSON values. Each owner derives its rows from the
+//! objects that it holds, and nothing of them is replicated (`docs/internals/adr/0033-indexes.md`).
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, each 0 as 0 255] 0 0 [key]
 //! ```
-//! Positions sort by value and then by key. A query asks as many owners of each partition as a read does, and joins their
-//! positions ([`Candidates::join`]). An owner may be behind, so the query reads each key by quorum and tests it
-//! ([`Selection::is_hit`]).
+//! Positions sort by value and then by key. A query asks as many owners of each partition as a read
+//! does, and joins their positions ([`Candidates::join`]). An owner may be behind, so the query
+//! reads each key by quorum and tests it ([`Selection::is_hit`]).
 
 pub mod numbers;
 #[cfg(test)]
@@ -44,7 +44,8 @@ pub enum Type {
     Text,
     /// Numbers, also those in texts, because a CSV import stores only texts.
     Number,
-    /// The same for texts whose comma is always the decimal mark, so that `1,250` is 1.25 and `1.250` is 1250.
+    /// The same for texts whose comma is always the decimal mark, so that `1,250` is 1.25 and
+    /// `1.250` is 1250.
     #[serde(rename = "number_with_comma")]
     NumberWithComma,
 }
@@ -58,8 +59,8 @@ impl Type {
         }
     }
 
-    /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type needs a number and
-    /// the text is not one.
+    /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type
+    /// needs a number and the text is not one.
     pub fn value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
@@ -79,7 +80,8 @@ impl Type {
     }
 }
 
-/// Encodes the nearest float, then an integer's distance from it, so that all 64-bit integers stay distinct.
+/// Encodes the nearest float, then an integer's distance from it, so that all 64-bit integers stay
+/// distinct.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -224,7 +226,8 @@ pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
     Some((time_ms, Blob(key_of(position)?.to_vec().into())))
 }
 
-/// Which keys a query wants. Values are as [`Type::value`] gives them, and all conditions must hold for one of them.
+/// Which keys a query wants. Values are as [`Type::value`] gives them, and all conditions must hold
+/// for one of them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selection {
     pub equals: Option<Vec<u8>>,
@@ -301,7 +304,8 @@ impl Selection {
         }
     }
 
-    /// Checks a candidate against the key's object. A key with several matching values is a hit only at the first.
+    /// Checks a candidate against the key's object. A key with several matching values is a hit
+    /// only at the first.
     pub fn is_hit(
         &self,
         index: &Index,
@@ -337,8 +341,8 @@ pub struct Search {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidates {
     pub positions: Vec<Blob>,
-    /// The positions are complete up to and including this one, whose key the client may not be allowed to see. `None`
-    /// if they are complete to the end.
+    /// The positions are complete up to and including this one, whose key the client may not be
+    /// allowed to see. `None` if they are complete to the end.
     pub reached: Option<Blob>,
 }
 

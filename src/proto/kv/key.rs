@@ -64,7 +64,8 @@ pub fn is_internal_bucket(name: &str) -> bool {
     name.starts_with('~')
 }
 
-/// The key of an object in the index. The partition comes first, so that each partition is one range.
+/// The key of an object in the index. The partition comes first, so that each partition is one
+/// range.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexKey(SmallVec<u8, 32>);
 
@@ -95,7 +96,8 @@ impl IndexKey {
         Self(bytes)
     }
 
-    /// Validates bytes from disk. `None` if the length is wrong or the key does not hash to the partition.
+    /// Validates bytes from disk. `None` if the length is wrong or the key does not hash to the
+    /// partition.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (prefix, key) = bytes.split_first_chunk::<INDEX_KEY_PREFIX_BYTES>()?;
         let [partition, b0, b1, b2, b3] = *prefix;
@@ -105,8 +107,8 @@ impl IndexKey {
             .then(|| Self(SmallVec::from(bytes)))
     }
 
-    /// Takes already validated bytes from one of this node's records. Hashing them again would double the cost of using
-    /// them.
+    /// Takes already validated bytes from one of this node's records. Hashing them again would
+    /// double the cost of using them.
     pub fn of_record(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }

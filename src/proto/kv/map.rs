@@ -1,12 +1,15 @@
-//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes it, and it is stored as an ordinary object:
+//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes it, and it is
+//! stored as an ordinary object:
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
 //! ```
-//! So reads, lists, exports, watches and indexes see one JSON value, and a purge sees a tombstone. The first sibling is a
-//! function of the second, so owners that have seen the same writes hold the same bytes.
+//! So reads, lists, exports, watches and indexes see one JSON value, and a purge sees a tombstone.
+//! The first sibling is a function of the second, so owners that have seen the same writes hold the
+//! same bytes.
 //!
-//! Strong fields are not in here. They are one JSON object under the same key of a strong bucket: see [`patch_plain`].
+//! Strong fields are not in here. They are one JSON object under the same key of a strong bucket:
+//! see [`patch_plain`].
 
 mod edit;
 pub mod patch;
@@ -35,7 +38,8 @@ use super::object::{
 };
 
 pub const JSON: &str = "application/json";
-/// Fields and put elements in one record. A counter is one item, however many machines have added to it.
+/// Fields and put elements in one record. A counter is one item, however many machines have added
+/// to it.
 pub const ITEMS_MAX: usize = 1000;
 /// The size of a record as JSON. Each write sends and stores all of it.
 pub const BYTES_MAX: usize = 256 * 1024;
@@ -45,14 +49,16 @@ pub const NAMED_MAX: usize = 256;
 const CONTEXT_ACTORS_MAX: usize = 128;
 const VERSION: u8 = 1;
 
-/// Whether a write notes the adds that have an idempotency key, by which a merge counts a retry once.
+/// Whether a write notes the adds that have an idempotency key, by which a merge counts a retry
+/// once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyedAdds {
     /// Below format level 4, a peer could not read the notes.
     Unnoted,
     /// A note goes when the record forgets its key.
     Noted,
-    /// A note stays longer, because a replica that has been out of reach may still bring the other try.
+    /// A note stays longer, because a replica that has been out of reach may still bring the other
+    /// try.
     Retained,
 }
 
@@ -95,8 +101,8 @@ impl Record {
     }
 }
 
-/// Builds the sibling that readers see. No single write creates it, so its dot is a hash: the ETag changes with each
-/// write and each visible merge.
+/// Builds the sibling that readers see. No single write creates it, so its dot is a hash: the ETag
+/// changes with each write and each visible merge.
 fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
     let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)]
@@ -234,7 +240,8 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
     }
 }
 
-/// Returns the new JSON. A merge may have left a record above its limits, so only a write that grows it is refused.
+/// Returns the new JSON. A merge may have left a record above its limits, so only a write that
+/// grows it is refused.
 fn change(
     root: &mut Field,
     action: &Action,
@@ -310,7 +317,8 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     }
 }
 
-/// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which counts as no read.
+/// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which
+/// counts as no read.
 pub fn client_context(object: &Object) -> Context {
     Record::of(object)
         .unwrap_or_default()
@@ -358,7 +366,8 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
     parts
 }
 
-/// Until when a deleted record remembers the counters that it has removed. None for any other object.
+/// Until when a deleted record remembers the counters that it has removed. None for any other
+/// object.
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
     top(object).filter(|_| {
         object
@@ -414,8 +423,8 @@ fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
         .map_err(|fault| Refusal::Field { edit: None, fault })
 }
 
-/// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if `body` is no JSON
-/// object or is too deep.
+/// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if
+/// `body` is no JSON object or is too deep.
 pub fn normal(body: &[u8]) -> Result<String, Refusal> {
     Ok(fields_set_by(&first_write(1), body)?
         .json()
@@ -454,8 +463,8 @@ pub(super) fn restored(
     Ok(record.siblings(record.root.json(), (stamp, dot)))
 }
 
-/// Applies a patch, all or nothing, to plain JSON, the form in which strong fields are stored. `None` if no field is
-/// left.
+/// Applies a patch, all or nothing, to plain JSON, the form in which strong fields are stored.
+/// `None` if no field is left.
 pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
     let mut root = Field::default();
     let whole = |fault| Refusal::Field { edit: None, fault };
@@ -472,7 +481,8 @@ fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
         .unwrap_or_default()
 }
 
-/// A record with its strong fields, as one value. A merged field of the same name, from a second site, is left out.
+/// A record with its strong fields, as one value. A merged field of the same name, from a second
+/// site, is left out.
 pub fn joined(
     merged: Option<&Object>,
     strong: Option<&Object>,

@@ -1,8 +1,9 @@
-//! An object is what one key holds. [`apply`] is its read-modify-write as a pure function, and [`merge`] combines the
-//! copies of two replicas. The crate `kv` calls them, and `store` writes the result to disk.
+//! An object is what one key holds. [`apply`] is its read-modify-write as a pure function, and
+//! [`merge`] combines the copies of two replicas. The crate `kv` calls them, and `store` writes the
+//! result to disk.
 //!
-//! Invariants: every sibling's dot is covered by the object's context; no two siblings share a dot; an `lww` object has
-//! at most one sibling.
+//! Invariants: every sibling's dot is covered by the object's context; no two siblings share a dot;
+//! an `lww` object has at most one sibling.
 //!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
@@ -31,12 +32,14 @@ pub mod verified;
 /// The stored format of an object.
 const VERSION: u8 = 1;
 
-/// Hybrid logical stamp: milliseconds of the cluster's time in the upper 48 bits, a count in the lower 16. Orders only `lww` values.
+/// Hybrid logical stamp: milliseconds of the cluster's time in the upper 48 bits, a count in the
+/// lower 16. Orders only `lww` values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// A stamp above both the wall clock and one already seen, so that it never contradicts causality.
+    /// A stamp above both the wall clock and one already seen, so that it never contradicts
+    /// causality.
     pub fn after(wall_ms: u64, seen: Option<Self>) -> Self {
         let wall = Self(wall_ms << 16);
         seen.map_or(wall, |seen| wall.max(Self(seen.0.saturating_add(1))))
@@ -92,7 +95,8 @@ pub struct SeenOp {
     pub stamp: Stamp,
     /// A digest of the request, to detect a client that reuses the id for another request.
     pub digest: u64,
-    /// When it is forgotten, by the steady clock of the node that holds the object. See [`Object::rebase`].
+    /// When it is forgotten, by the steady clock of the node that holds the object. See
+    /// [`Object::rebase`].
     pub until_ms: u64,
     /// The context that the client got back. Set only if the client sent an `Idempotency-Key`.
     pub answer: Option<Context>,
@@ -153,7 +157,8 @@ impl Object {
         })
     }
 
-    /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
+    /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change
+    /// it.
     pub fn etag(&self, now_ms: u64) -> String {
         let mut bytes = SmallVec::<u8, 24>::with_capacity(self.siblings.len() * 24);
         for Sibling { dot, .. } in self.live(now_ms) {
@@ -186,8 +191,8 @@ impl Object {
             .max()
     }
 
-    /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp of its deletion only
-    /// among its operations.
+    /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp
+    /// of its deletion only among its operations.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -196,8 +201,8 @@ impl Object {
             .max()
     }
 
-    /// A hash that compares two copies of a key. It covers the context and the values, but not the remembered
-    /// operations.
+    /// A hash that compares two copies of a key. It covers the context and the values, but not the
+    /// remembered operations.
     pub fn fingerprint(&self) -> u64 {
         let values: SmallVec<_, 3> = self
             .siblings
@@ -282,16 +287,16 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     Matches(Vec<String>),
-    /// Every version of the key has a lower stamp, and the new one gets this stamp, unless the key is strong. Needs
-    /// format level 4.
+    /// Every version of the key has a lower stamp, and the new one gets this stamp, unless the key
+    /// is strong. Needs format level 4.
     OlderThan(Stamp),
 }
 
 /// Where the context of a write comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Basis {
-    /// The context of the client's earlier read. Values written since stay as siblings. `None` means the same as
-    /// `Current`.
+    /// The context of the client's earlier read. Values written since stay as siblings. `None`
+    /// means the same as `Current`.
     Read(Option<Context>),
     /// The client sent no context, so the write replaces all current values.
     Current,
@@ -313,9 +318,10 @@ pub struct Update {
 }
 
 impl Update {
-    /// Declares that no node applies this operation a second time, so the object need not remember its random id. The ids
-    /// of a busy key would take as many bytes as a small value, in every message and record. A deletion stays remembered:
-    /// that also delays the purge of its tombstone.
+    /// Declares that no node applies this operation a second time, so the object need not remember
+    /// its random id. The ids of a busy key would take as many bytes as a small value, in every
+    /// message and record. A deletion stays remembered: that also delays the purge of its
+    /// tombstone.
     pub fn never_repeats(&mut self) {
         if !self.keyed && self.action != Action::Delete {
             self.op_until_ms = None;
@@ -331,33 +337,35 @@ pub struct NewVersion {
     pub counter: u64,
     /// The time that orders the write, which all nodes share.
     pub stamp_ms: u64,
-    /// The stamp of an `lww` write that [has read a quorum](crate::kv::quorum::write::ReadFirst). The write loses to a
-    /// higher version that has arrived since.
+    /// The stamp of an `lww` write that [has read a quorum](crate::kv::quorum::write::ReadFirst).
+    /// The write loses to a higher version that has arrived since.
     pub fixed: Option<Stamp>,
     /// This node's clock, by which values expire.
     pub now_ms: u64,
-    /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by this much.
+    /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by
+    /// this much.
     pub behind_ms: u64,
-    /// The highest stamp purged on this node (`proto::cluster::purge`). A write to an empty key is stamped above it,
-    /// because a purged tombstone may return briefly and must not win.
+    /// The highest stamp purged on this node (`proto::cluster::purge`). A write to an empty key is
+    /// stamped above it, because a purged tombstone may return briefly and must not win.
     pub above: Option<Stamp>,
     pub memory: Memory,
     pub keyed_adds: KeyedAdds,
 }
 
-/// Decides which operations are still remembered. It uses the node's steady clock, because a jump of the wall clock
-/// could make a retry apply twice.
+/// Decides which operations are still remembered. It uses the node's steady clock, because a jump
+/// of the wall clock could make a retry apply twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     pub now_ms: u64,
-    /// The node has just started, and its previous run may have had another steady clock. All stored operations then
-    /// count as remembered, so that no retry applies twice. They count towards no limit.
+    /// The node has just started, and its previous run may have had another steady clock. All
+    /// stored operations then count as remembered, so that no retry applies twice. They count
+    /// towards no limit.
     pub just_begun: bool,
 }
 
 impl Memory {
-    /// Whether the operation has not expired. An expiry beyond the longest possible one came from a clock that was far
-    /// ahead.
+    /// Whether the operation has not expired. An expiry beyond the longest possible one came from a
+    /// clock that was far ahead.
     pub fn is_fresh(self, seen: &SeenOp) -> bool {
         let most = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));
         self.now_ms < seen.until_ms && seen.until_ms <= most

@@ -30,8 +30,8 @@ pub fn join(path: &[String]) -> String {
         .collect()
 }
 
-/// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree, because it runs on each
-/// write.
+/// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree,
+/// because it runs on each write.
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     let json = std::str::from_utf8(json)
         .ok()?

@@ -1,5 +1,6 @@
-//! The quorum cores read and write one key across its owners. They decide whom to ask, when enough have answered, and
-//! what the client is told. Each request has its own core, owned by its coordinator.
+//! The quorum cores read and write one key across its owners. They decide whom to ask, when enough
+//! have answered, and what the client is told. Each request has its own core, owned by its
+//! coordinator.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

@@ -1,9 +1,9 @@
-//! Merges the rows of several owners into one list or export, and chooses the owners for each partition.
-//! `kv::list` sends the requests.
+//! Merges the rows of several owners into one list or export, and chooses the owners for each
+//! partition. `kv::list` sends the requests.
 //!
-//! A list asks as many synced owners of each partition as a read needs. Each sends its rows in key order. Tombstones are
-//! included, so an owner that missed a deletion cannot bring the key back. A key is complete once every asked owner has
-//! passed it, and its row is the merge of their copies.
+//! A list asks as many synced owners of each partition as a read needs. Each sends its rows in key
+//! order. Tombstones are included, so an owner that missed a deletion cannot bring the key back. A
+//! key is complete once every asked owner has passed it, and its row is the merge of their copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -231,7 +231,8 @@ pub struct Entry {
     pub object: Object,
     /// In a brief entry, the size of each body by its dot.
     sizes: Vec<(Dot, u64)>,
-    /// For a strong key: the owners that were asked differ, or a proposal is under way. Its value may never be chosen.
+    /// For a strong key: the owners that were asked differ, or a proposal is under way. Its value
+    /// may never be chosen.
     pub is_doubtful: bool,
 }
 
@@ -250,7 +251,8 @@ impl Entry {
             }
         }
         match kind {
-            // The highest stamp or ballot wins regardless of the context. Records are merged only whole.
+            // The highest stamp or ballot wins regardless of the context. Records are merged only
+            // whole.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,
@@ -258,7 +260,8 @@ impl Entry {
                 }
             }
             Kind::Siblings => {
-                // The presence of an answer decides which operations are forgotten first. Its content does not matter.
+                // The presence of an answer decides which operations are forgotten first. Its
+                // content does not matter.
                 for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {
                     *answer = Context::default();
                 }
@@ -307,7 +310,8 @@ impl Entry {
         self.key().len() + values + (1 + context.parts() + answers + 3 * ops.len()) * DOT_BYTES
     }
 
-    /// The total bytes of the readable values and the time of the latest; `None` if there is no such value.
+    /// The total bytes of the readable values and the time of the latest; `None` if there is no
+    /// such value.
     pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut live = None;
         for sibling in &self.object.siblings {
@@ -348,9 +352,9 @@ pub struct TooFew {
     pub need: usize,
 }
 
-/// Assigns partitions to nodes, so that each partition is read from as many owners as its rule needs. Earlier classes
-/// come first. Within a class the node that covers the most partitions comes first, so that few nodes are asked.
-/// `without` lists the partitions that each node cannot serve.
+/// Assigns partitions to nodes, so that each partition is read from as many owners as its rule
+/// needs. Earlier classes come first. Within a class the node that covers the most partitions comes
+/// first, so that few nodes are asked. `without` lists the partitions that each node cannot serve.
 pub fn plan(
     rules: &[(PartitionId, Quorum)],
     classes: &[Vec<NodeId>],

@@ -1,5 +1,6 @@
-//! One node's view of its logs: which entries it holds, which partitions it sends, and what goes out next. It keeps
-//! ranges of numbers instead of entries, so its size grows with the hours of a backlog and not with its changes.
+//! One node's view of its logs: which entries it holds, which partitions it sends, and what goes
+//! out next. It keeps ranges of numbers instead of entries, so its size grows with the hours of a
+//! backlog and not with its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +9,13 @@ use super::progress::{Ledger, Outcome, Progress};
 use super::tally::Tally;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// How long a node waits before it sends a partition that it has taken over. Meanwhile the former sender stops and saves.
+/// How long a node waits before it sends a partition that it has taken over. Meanwhile the former
+/// sender stops and saves.
 pub const TAKEOVER_MS: u64 = 2000;
 /// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
 const POSTPONED_MS: u64 = 5000;
-/// An entry that has failed alone waits longer than its partition, so that later entries get their turn.
+/// An entry that has failed alone waits longer than its partition, so that later entries get their
+/// turn.
 const SET_BACK_MS: u64 = 3 * POSTPONED_MS;
 /// Open and confirmed leases, for one sink on one node.
 const LEASES_MAX: usize = 256;
@@ -59,11 +62,13 @@ pub struct Count {
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, Log>,
-    /// An entry may arrive before this node learns of its log. Only an unknown log below this id is a removed one.
+    /// An entry may arrive before this node learns of its log. Only an unknown log below this id is
+    /// a removed one.
     next_log: Option<BucketId>,
     shelves: BTreeMap<Segment, Shelf>,
     bytes: BTreeMap<BucketId, u64>,
-    /// The partitions of which this node is the first live owner, and from when it may send them, by the steady clock.
+    /// The partitions of which this node is the first live owner, and from when it may send them,
+    /// by the steady clock.
     leads: BTreeMap<(BucketId, PartitionId), u64>,
     ledger: Ledger,
     /// Segments whose objects changed on this node's disk.
@@ -83,7 +88,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Follows the control state and the members. `leads` has the time from which a newly led partition may be sent.
+    /// Follows the control state and the members. `leads` has the time from which a newly led
+    /// partition may be sent.
     pub fn arrange(
         &mut self,
         logs: BTreeMap<BucketId, Log>,
@@ -204,7 +210,8 @@ impl Backlog {
         }
     }
 
-    /// Entries to remove from this node's disk. If that fails, pass their segment to [`Self::look_again`].
+    /// Entries to remove from this node's disk. If that fails, pass their segment to
+    /// [`Self::look_again`].
     pub fn take_done(&mut self) -> Option<(Segment, Tally)> {
         self.sweeps.pop_first()
     }
@@ -223,8 +230,8 @@ impl Backlog {
         self.unread.iter().copied().filter(is_due)
     }
 
-    /// Takes the progress from a quorum read, and its write time. Without it a node that was away would resend what
-    /// others sent.
+    /// Takes the progress from a quorum read, and its write time. Without it a node that was away
+    /// would resend what others sent.
     pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
         let Some(shelf) = self
             .shelves
@@ -238,8 +245,8 @@ impl Backlog {
         self.ledger.saved(segment, progress);
     }
 
-    /// The oldest waiting entries of each of a sink's buckets that are neither leased nor in `skipped`. The buckets
-    /// take turns, so one whose entries cannot be sent starves no other.
+    /// The oldest waiting entries of each of a sink's buckets that are neither leased nor in
+    /// `skipped`. The buckets take turns, so one whose entries cannot be sent starves no other.
     pub fn next(
         &mut self,
         sink: &str,
@@ -309,8 +316,8 @@ impl Backlog {
         items
     }
 
-    /// Lets other entries pass this one, which cannot be sent now. The usual cause is a missing owner, so its whole partition
-    /// waits.
+    /// Lets other entries pass this one, which cannot be sent now. The usual cause is a missing
+    /// owner, so its whole partition waits.
     pub fn postpone(&mut self, (feed, id): Item, now_ms: u64) {
         self.postponed
             .insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
@@ -335,7 +342,8 @@ impl Backlog {
         Some(&self.leases.get(sink)?.get(&id)?.items)
     }
 
-    /// Takes entries out of a lease and postpones them, so that its confirmation leaves them waiting.
+    /// Takes entries out of a lease and postpones them, so that its confirmation leaves them
+    /// waiting.
     pub fn withhold(&mut self, sink: &str, id: u64, items: &[Item], now_ms: u64) {
         if let Some(lease) = self
             .leases
@@ -360,7 +368,8 @@ impl Backlog {
         until_ms: u64,
     ) -> bool {
         let leases = self.leases.entry(sink.to_owned()).or_default();
-        // Ended leases stay as long as there is room, so that a late or repeated confirmation counts.
+        // Ended leases stay as long as there is room, so that a late or repeated confirmation
+        // counts.
         if leases.len() >= LEASES_MAX {
             let ended = leases
                 .iter()
@@ -394,7 +403,8 @@ impl Backlog {
             .and_modify(|shelf| shelf.active_ms = wall_ms);
     }
 
-    /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space keeps nothing.
+    /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space
+    /// keeps nothing.
     pub fn retire(&mut self, wall_ms: u64, is_short: bool) {
         for (segment, shelf) in self.shelves.iter().filter(|(_, shelf)| shelf.is_read) {
             if let Some(log) = self.logs.get(&segment.bucket)
@@ -458,7 +468,8 @@ impl Backlog {
         self.held(log).filter(|(segment, _)| self.leads(*segment))
     }
 
-    /// The waiting entries after `after` in the partitions that this node leads, in the order of their ids.
+    /// The waiting entries after `after` in the partitions that this node leads, in the order of
+    /// their ids.
     pub fn waiting(
         &self,
         feed: SinkId,

@@ -1,4 +1,5 @@
-//! The body of a log entry: one version of one key. It is stored, so a new field needs a new `VERSION`.
+//! The body of a log entry: one version of one key. It is stored, so a new field needs a new
+//! `VERSION`.
 
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +48,8 @@ impl Change {
         }
     }
 
-    /// A version of a strong key. A retry makes no second version there, so the version stands for the operation.
+    /// A version of a strong key. A retry makes no second version there, so the version stands for
+    /// the operation.
     pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),

@@ -1,4 +1,5 @@
-//! Decides which batch a sender posts next, and what the receiver's answer means. One batch is open at a time.
+//! Decides which batch a sender posts next, and what the receiver's answer means. One batch is open
+//! at a time.
 
 use super::progress::Outcome;
 
@@ -16,7 +17,8 @@ pub enum Answer {
     Rejected,
     /// The receiver failed on this batch or timed out. A smaller or different one may pass.
     Failed,
-    /// The receiver is unreachable or takes no batch at all. A wrong password must never park anything.
+    /// The receiver is unreachable or takes no batch at all. A wrong password must never park
+    /// anything.
     Unavailable,
 }
 
@@ -105,8 +107,8 @@ impl<E> Delivery<E> {
     }
 }
 
-/// Entries that have failed alone. They may be what makes the receiver fail, so they stay out of other batches. They
-/// are retried one at a time: periodically, and whenever nothing else waits.
+/// Entries that have failed alone. They may be what makes the receiver fail, so they stay out of
+/// other batches. They are retried one at a time: periodically, and whenever nothing else waits.
 #[derive(Debug)]
 pub struct Suspects<E> {
     entries: Vec<E>,

@@ -15,19 +15,20 @@ use crate::kv::key::IndexKey;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 use ringfort_base::{checksum, time};
 
-/// Set in the id of a bucket that holds a log. The last byte of each key in it is the key's partition.
+/// Set in the id of a bucket that holds a log. The last byte of each key in it is the key's
+/// partition.
 pub const LOG_BIT: u32 = 1 << 31;
 pub const ENTRY: u8 = b'e';
 pub const PROGRESS: u8 = b'p';
-/// The low bits of an entry's number are its count. The rest name its addressees, so no range of a tally mixes
-/// addressees.
+/// The low bits of an entry's number are its count. The rest name its addressees, so no range of a
+/// tally mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_LETTERS: usize = 13;
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The part of a log that one [`Progress`](super::progress::Progress) covers. The hour keeps a progress from growing
-/// forever.
+/// The part of a log that one [`Progress`](super::progress::Progress) covers. The hour keeps a
+/// progress from growing forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
     /// Since 1970, by the writer's clock. A wrong clock only files an entry under another hour.
@@ -60,8 +61,8 @@ impl Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryId {
     pub segment: Segment,
-    /// The writer, and its count of entries for the same addressees in this bucket and partition. The dot of the version
-    /// would leave gaps, because it counts other buckets too.
+    /// The writer, and its count of entries for the same addressees in this bucket and partition.
+    /// The dot of the version would leave gaps, because it counts other buckets too.
     pub number: Dot,
 }
 
@@ -188,7 +189,8 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// What an id adds to the sum of its hour: the first four bytes of its SHA-256. Any database can add these up without overflow.
+/// What an id adds to the sum of its hour: the first four bytes of its SHA-256. Any database can
+/// add these up without overflow.
 pub fn weight(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
@@ -201,7 +203,8 @@ pub struct SinkId(pub u32);
 /// The sinks that are to get an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Addressees {
-    /// A change is for all sinks that its writer knew. A later sink gets the value through its copy.
+    /// A change is for all sinks that its writer knew. A later sink gets the value through its
+    /// copy.
     UpTo(SinkId),
     /// A part of this sink's copy.
     Only(SinkId),
@@ -278,7 +281,8 @@ impl Sinks {
         self.last().map(Addressees::UpTo)
     }
 
-    /// Whether this node knows all these sinks. If not, it cannot tell which of them still need the entry.
+    /// Whether this node knows all these sinks. If not, it cannot tell which of them still need the
+    /// entry.
     pub(super) fn know(&self, addressees: Addressees) -> bool {
         let (Addressees::UpTo(newest) | Addressees::Only(newest)) = addressees;
         Some(newest) <= self.newest

@@ -1,5 +1,6 @@
-//! Sizes the batches of a sender, so that it makes progress at any speed. A batch that fails or is slow makes the next one
-//! smaller, and a quick one makes it larger. One entry cannot shrink, so its deadline grows instead.
+//! Sizes the batches of a sender, so that it makes progress at any speed. A batch that fails or is
+//! slow makes the next one smaller, and a quick one makes it larger. One entry cannot shrink, so
+//! its deadline grows instead.
 
 /// The limits of a batch at full speed. A batch ends with the entry that exceeds its bytes.
 pub const ENTRIES_MAX: usize = 500;
@@ -11,7 +12,8 @@ const DEADLINE_MS_MAX: u64 = 240_000;
 /// Twice such a batch still meets its deadline with time to spare.
 const QUICK_MS: u64 = DEADLINE_MS / 4;
 const SLOW_MS: u64 = DEADLINE_MS * 2 / 3;
-/// If one entry exceeds the batch size, the deadline grows by the excess at the first speed, and at most at the second.
+/// If one entry exceeds the batch size, the deadline grows by the excess at the first speed, and at
+/// most at the second.
 const BYTES_PER_S: u64 = 4096;
 const BYTES_PER_S_MIN: u64 = 64;
 /// More would exceed the longest deadline anyway.
@@ -40,7 +42,8 @@ pub struct Pace {
 
 impl Pace {
     pub const FULL: Self = Self::of(ENTRIES_MAX);
-    /// 16 KiB, which a line of 5 kbit/s carries in time. A quick line reaches the full size in six batches.
+    /// 16 KiB, which a line of 5 kbit/s carries in time. A quick line reaches the full size in six
+    /// batches.
     pub const CAUTIOUS: Self = Self::of(8);
 
     /// Clamps `entries_max` to its range.

@@ -28,16 +28,17 @@ pub enum Outcome {
 
 /// A request to resend entries.
 ///
-/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. A second record, under
-/// the request's inverted number, holds that: in `answered` when the entry is parked, and also in `asked` once it has
-/// left that state.
+/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. A
+/// second record, under the request's inverted number, holds that: in `answered` when the entry is
+/// parked, and also in `asked` once it has left that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Again {
     asked: Tally,
     answered: Tally,
 }
 
-/// Of one [`Segment`]. It only grows and its merge is a union, so two senders never undo each other.
+/// Of one [`Segment`]. It only grows and its merge is a union, so two senders never undo each
+/// other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     outcomes: BTreeMap<(SinkId, Outcome), Tally>,
@@ -291,7 +292,8 @@ impl Ledger {
             .map(|page| page.known.as_deref().unwrap_or(&page.saved))
     }
 
-    /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once more.
+    /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once
+    /// more.
     pub fn learn(&mut self, segment: Segment, stored: &Progress) {
         self.change(segment, |known, _| known.merge(stored));
     }
@@ -310,8 +312,8 @@ impl Ledger {
             .waiting(sink, held)
     }
 
-    /// Marks those of `held` as done that no sink needs. Only saved outcomes count: if an entry went and its outcome were lost,
-    /// the balance could not prove the delivery.
+    /// Marks those of `held` as done that no sink needs. Only saved outcomes count: if an entry
+    /// went and its outcome were lost, the balance could not prove the delivery.
     pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
         let saved = &self.pages.entry(segment).or_default().saved;
         let known = held
@@ -345,7 +347,8 @@ impl Ledger {
         }
     }
 
-    /// Keeps only the segments that pass this test. Its second argument says whether the segment has unsaved progress.
+    /// Keeps only the segments that pass this test. Its second argument says whether the segment
+    /// has unsaved progress.
     pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
         self.pages
             .retain(|segment, page| keeps(*segment, page.known.is_some()));

@@ -69,7 +69,8 @@ pub enum SinkRequest {
         bucket: BucketId,
         after: Blob,
     },
-    /// The progress that an operator's order has just saved. The node's own disk may get it only later.
+    /// The progress that an operator's order has just saved. The node's own disk may get it only
+    /// later.
     Learn {
         segment: Segment,
         progress: Progress,
@@ -102,7 +103,8 @@ pub struct Status {
     pub bytes: u64,
     pub bytes_max: u64,
     pub sinks: Vec<Backlog>,
-    /// The members that this node sees as up. Each partition has exactly one sender only if all nodes agree on that.
+    /// The members that this node sees as up. Each partition has exactly one sender only if all
+    /// nodes agree on that.
     pub up: Vec<NodeId>,
 }
 

@@ -54,8 +54,8 @@ pub struct Document {
     pub behind: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
-    /// A bearer token, or the whole value of `Authorization`. Null keeps the stored one while the server stays, and an empty
-    /// one removes it.
+    /// A bearer token, or the whole value of `Authorization`. Null keeps the stored one while the
+    /// server stays, and an empty one removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authorization: Option<Secret>,
 }

@@ -1,4 +1,5 @@
-//! A set of entry numbers, kept as ranges for each writer. It has no "last number": an earlier entry may arrive later, or never.
+//! A set of entry numbers, kept as ranges for each writer. It has no "last number": an earlier
+//! entry may arrive later, or never.
 
 use serde::{Deserialize, Serialize};
 

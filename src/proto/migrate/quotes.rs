@@ -1,10 +1,11 @@
-//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a value or a token may be in the timelines and
-//! crash reports that they stored. Every reader of those removes the quote.
+//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a value or a
+//! token may be in the timelines and crash reports that they stored. Every reader of those removes
+//! the quote.
 
 use ringfort_base::time;
 
-/// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device chose the text, and a long
-/// one was stored without its end.
+/// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device
+/// chose the text, and a long one was stored without its end.
 pub fn remove(text: &mut String) {
     let Some((_, alarm)) = text.split_once(" %) were refused, ") else {
         return;
@@ -21,7 +22,8 @@ pub fn remove(text: &mut String) {
     }
 }
 
-/// The same for the events of a crash report. A line end in a quote began a new row there, which has no date.
+/// The same for the events of a crash report. A line end in a quote began a new row there, which
+/// has no date.
 pub fn remove_from_events(rows: &mut Vec<String>) {
     let is_dated = |row: &String| {
         row.split(' ')

@@ -1,5 +1,6 @@
-//! Decides how a cluster reaches [`Level::OLDEST`] after it was stopped on an earlier release. Every node takes these steps,
-//! and repeating one changes nothing. They are commands that release 0.5.0 applies in the same way, because a peer may run it.
+//! Decides how a cluster reaches [`Level::OLDEST`] after it was stopped on an earlier release.
+//! Every node takes these steps, and repeating one changes nothing. They are commands that release
+//! 0.5.0 applies in the same way, because a peer may run it.
 
 use crate::control::format::Level;
 use crate::control::members::{Announcement, Change, Member};
@@ -13,7 +14,8 @@ pub enum RaiseStep {
     Done,
     /// This member has yet to announce a newer release.
     WaitFor(NodeId),
-    /// This member serves with an older release than this one, and an operator may still roll it back.
+    /// This member serves with an older release than this one, and an operator may still roll it
+    /// back.
     WayBackOpen(NodeId),
     Propose(Command),
 }
@@ -27,7 +29,8 @@ pub enum Liveness {
     Absent,
 }
 
-/// `state` must be current, or this could finish a later update. No member that is up may run an unsupported release.
+/// `state` must be current, or this could finish a later update. No member that is up may run an
+/// unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
     let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else {
         return RaiseStep::Done;
@@ -43,8 +46,8 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::WaitFor(*node);
     }
 
-    // A machine that is gone for good, or cannot announce itself, must not lock the others out of their data. If it
-    // returns with its old program, the others refuse it.
+    // A machine that is gone for good, or cannot announce itself, must not lock the others out of
+    // their data. If it returns with its old program, the others refuse it.
     if let Some((node, member)) = older.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {

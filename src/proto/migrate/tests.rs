@@ -1,4 +1,5 @@
-//! The bytes and the rules of earlier releases, and the way from them to the oldest level that serves.
+//! The bytes and the rules of earlier releases, and the way from them to the oldest level that
+//! serves.
 
 use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};

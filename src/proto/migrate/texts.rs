@@ -1,5 +1,6 @@
-//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored sentences without a type. Only
-//! `migrate` may decide by Ringfort's own wording. Its phrases are stored formats: never change one to match a new message.
+//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored sentences
+//! without a type. Only `migrate` may decide by Ringfort's own wording. Its phrases are stored
+//! formats: never change one to match a new message.
 
 #[cfg(test)]
 mod tests;

@@ -45,8 +45,9 @@ impl Roster {
         self.ids.contains_key(id)
     }
 
-    /// Takes the rows of an id after a change, and returns whether watchers must be notified. The departure of an
-    /// unknown id counts, because a client may have read it between two changes that arrived as one.
+    /// Takes the rows of an id after a change, and returns whether watchers must be notified. The
+    /// departure of an unknown id counts, because a client may have read it between two changes
+    /// that arrived as one.
     pub fn update(&mut self, id: &str, rows: &[Row]) -> bool {
         let old = self.ids.remove(id);
         for (node, _) in old.iter().flat_map(|old| &old.nodes) {

@@ -1,4 +1,5 @@
-//! The ids of one bucket that renew at this node, and whether the row of each is known to be stored.
+//! The ids of one bucket that renew at this node, and whether the row of each is known to be
+//! stored.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -82,7 +83,8 @@ impl Table {
         self.set(id, Known::Checking);
     }
 
-    /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a later write.
+    /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a
+    /// later write.
     pub fn stored(&mut self, id: &str, row: &Row) {
         if let Some(entry) = self
             .entries
@@ -120,8 +122,8 @@ impl Table {
         }
     }
 
-    /// Takes this node's row as the watch shows it. A row without an entry is from before a restart, or of a write that
-    /// came late. It gets one TTL in which its device can renew.
+    /// Takes this node's row as the watch shows it. A row without an entry is from before a
+    /// restart, or of a write that came late. It gets one TTL in which its device can renew.
     pub fn observe(&mut self, id: &str, mine: Option<&Row>, now_ms: u64) {
         match mine {
             None => self.doubt(id),

@@ -1,10 +1,11 @@
-//! The archive holds dead jobs that do not fit into the row of their group. Each gets its own row in the same bucket,
-//! so indexes, counts and backups treat it like a dead job without a group.
+//! The archive holds dead jobs that do not fit into the row of their group. Each gets its own row
+//! in the same bucket, so indexes, counts and backups treat it like a dead job without a group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB
 //! ```
-//! A job is copied to the archive before it is evicted from its group, so a crash may duplicate it but cannot lose it.
+//! A job is copied to the archive before it is evicted from its group, so a crash may duplicate it
+//! but cannot lose it.
 
 use super::id::{JobId, Tag};
 use super::row::{Job, Row};
@@ -46,8 +47,8 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// A hash of the whole job. It changes if the job is retried and dies again, so a delayed eviction cannot remove
-    /// the newer dead job.
+    /// A hash of the whole job. It changes if the job is retried and dies again, so a delayed
+    /// eviction cannot remove the newer dead job.
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }

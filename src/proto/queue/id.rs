@@ -1,5 +1,5 @@
-//! The job ids and receipts that clients see. Both include the row's key, so a request need not name the group as well.
-//! A put enqueues a job, and a take leases it to a worker.
+//! The job ids and receipts that clients see. Both include the row's key, so a request need not
+//! name the group as well. A put enqueues a job, and a take leases it to a worker.
 
 use std::fmt;
 
@@ -10,8 +10,8 @@ use crate::kv::causal::Dot;
 use crate::kv::object::Stamp;
 use ringfort_base::codec;
 
-/// A 64-bit identifier. For a job or a take, it is a hash of the row version that the put or take wrote. JSON carries
-/// it as a hex string, because JSON numbers cannot safely hold 64 bits.
+/// A 64-bit identifier. For a job or a take, it is a hash of the row version that the put or take
+/// wrote. JSON carries it as a hex string, because JSON numbers cannot safely hold 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "&str", into = "String")]
 pub struct Tag(pub u64);

@@ -1,5 +1,5 @@
-//! The options of a job, with their defaults and limits. When an app object calls `me.enqueue`, these options are
-//! stored in the object's row.
+//! The options of a job, with their defaults and limits. When an app object calls `me.enqueue`,
+//! these options are stored in the object's row.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,8 @@ pub struct JobOptions {
     pub ttl: Option<u64>,
     pub tries: Option<u32>,
     pub backoff: Option<u64>,
-    /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job reaches its queue.
+    /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job
+    /// reaches its queue.
     pub since: Option<u64>,
     /// See [`super::row::Job::device`].
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,5 @@
-//! The requests between nodes about a queue. None changes a job. Variants are appended, never reordered.
+//! The requests between nodes about a queue. None changes a job. Variants are appended, never
+//! reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,8 +8,8 @@ use super::row::{Row, State};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// In each variant, `now_ms` is the cluster time of the node that handles the worker's dequeue. The dequeue uses the
-/// same time, so both nodes agree on which jobs are ready.
+/// In each variant, `now_ms` is the cluster time of the node that handles the worker's dequeue. The
+/// dequeue uses the same time, so both nodes agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     Offer {
@@ -19,7 +20,8 @@ pub enum QueueRequest {
     Wait {
         now_ms: u64,
     },
-    /// Counts the jobs in these partitions. Unless `is_wanted_now` is set, an older cached count is acceptable.
+    /// Counts the jobs in these partitions. Unless `is_wanted_now` is set, an older cached count is
+    /// acceptable.
     Count {
         partitions: Partitions,
         is_wanted_now: bool,
@@ -47,10 +49,11 @@ pub enum QueueResponse {
 /// Keys of rows that are ready in one node's replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Rows for which this node is the first owner, meaning the first live replica. It briefly reserves them for the
-    /// requester.
+    /// Rows for which this node is the first owner, meaning the first live replica. It briefly
+    /// reserves them for the requester.
     pub own: Vec<Blob>,
-    /// Rows with a different first owner, which may have missed the write. Each comes with the time it became ready.
+    /// Rows with a different first owner, which may have missed the write. Each comes with the time
+    /// it became ready.
     pub others: Vec<(Blob, u64)>,
 }
 

@@ -1,5 +1,5 @@
-//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A row is JSON, so indexes, exports
-//! and backups need no special handling.
+//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A row is JSON,
+//! so indexes, exports and backups need no special handling.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,17 +13,17 @@ pub const SKEW_MS: u64 = 3_000;
 /// How long a job waits for the clocks to agree on whether it has expired.
 const EXPIRY_RECHECK_MS: u64 = 5_000;
 
-/// A group of jobs, which run one at a time and in order. Times are milliseconds since 1970. An unknown field is an
-/// error, because writing the row back would drop it.
+/// A group of jobs, which run one at a time and in order. Times are milliseconds since 1970. An
+/// unknown field is an error, because writing the row back would drop it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
-    /// The earliest time at which the first job may be handed out. For fairness among groups, it is never before the
-    /// group's previous job ended.
+    /// The earliest time at which the first job may be handed out. For fairness among groups, it is
+    /// never before the group's previous job ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<u64>,
-    /// When the row next needs maintenance: the time at which the next job dies unless it finishes first, or a past
-    /// time if dead jobs are waiting to be archived.
+    /// When the row next needs maintenance: the time at which the next job dies unless it finishes
+    /// first, or a past time if dead jobs are waiting to be archived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// When the last job died.
@@ -38,7 +38,8 @@ pub struct Row {
     /// The number of dead jobs that an earlier release has deleted to make room for newer ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub displaced: u32,
-    /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later than `at`.
+    /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later
+    /// than `at`.
     #[serde(skip)]
     pub doubt_ms: u64,
 }
@@ -47,7 +48,8 @@ pub struct Row {
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
-    /// The job's sequence number within the row. Jobs die in any order, and a retry uses this to restore the put order.
+    /// The job's sequence number within the row. Jobs die in any order, and a retry uses this to
+    /// restore the put order.
     pub place: u64,
     /// When the job was enqueued.
     pub put: u64,
@@ -65,7 +67,8 @@ pub struct Job {
     /// The job's current delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
-    /// The id of the latest take (a lease of the job to a worker). A worker's receipt is valid only if it has this id.
+    /// The id of the latest take (a lease of the job to a worker). A worker's receipt is valid only
+    /// if it has this id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub take: Option<Tag>,
     /// The worker of the last take has reported a failure.
@@ -91,8 +94,8 @@ pub struct Job {
 pub struct Span {
     pub from: u64,
     pub ms: u64,
-    /// A substitute start time, used while `from` lies in the future after a clock jump. `from` is kept, because the
-    /// current clock may be the wrong one.
+    /// A substitute start time, used while `from` lies in the future after a clock jump. `from` is
+    /// kept, because the current clock may be the wrong one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub again: Option<u64>,
 }
@@ -186,8 +189,8 @@ impl Span {
         self.again.unwrap_or(self.from).saturating_add(self.ms)
     }
 
-    /// Restarts the span now if its start lies in the future, and undoes that once the clock has caught up. Returns
-    /// whether the span changed.
+    /// Restarts the span now if its start lies in the future, and undoes that once the clock has
+    /// caught up. Returns whether the span changed.
     fn follow_clock(&mut self, now_ms: u64) -> bool {
         let restart = self
             .again
@@ -222,7 +225,8 @@ impl Job {
         self.ttl.map(|ttl| self.put.saturating_add(ttl))
     }
 
-    /// When the job dies unless it finishes first. A running job may outlive its TTL until its lease ends.
+    /// When the job dies unless it finishes first. A running job may outlive its TTL until its
+    /// lease ends.
     fn dies_at_ms(&self) -> Option<u64> {
         let free_ms = self.lease().map_or(0, Span::end);
         if self.taken >= self.tries {
@@ -235,7 +239,8 @@ impl Job {
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<Cause> {
         let now_ms = time.now_ms;
-        // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts as expired.
+        // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts
+        // as expired.
         let is_too_old = |ttl| {
             now_ms >= self.put.saturating_add(ttl)
                 || (time.doubt_ms == 0 && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
@@ -262,7 +267,8 @@ impl Head {
         serde_json::from_slice(&[start, b"}"].concat()).ok()
     }
 
-    /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no job to hand out.
+    /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no
+    /// job to hand out.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let left_ms = self.ready?.saturating_sub(now_ms.max(self.at));
         Some(if is_in_the_future(self.at, now_ms) {
@@ -297,8 +303,8 @@ impl Row {
         }
     }
 
-    /// Advances the row to `now_ms`, and marks expired and abandoned jobs as dead. Returns whether the row must be
-    /// written back.
+    /// Advances the row to `now_ms`, and marks expired and abandoned jobs as dead. Returns whether
+    /// the row must be written back.
     pub fn advance(&mut self, now_ms: u64) -> bool {
         let mut is_changed = is_in_the_future(self.at, now_ms);
         // Small differences between clocks never turn the time of a group back.
@@ -319,7 +325,8 @@ impl Row {
             is_changed = true;
         }
 
-        // If the clocks disagree on whether the job has expired, delay it instead of starting it or marking it dead.
+        // If the clocks disagree on whether the job has expired, delay it instead of starting it or
+        // marking it dead.
         if let Some(first) = self.jobs.first_mut()
             && !first.is_waiting(now_ms)
             && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
@@ -333,7 +340,8 @@ impl Row {
     }
 
     pub(super) fn mark_dead(&mut self, index: usize, cause: Cause) {
-        // The archive's retention period starts at the death, so use the latest time that any clock may show.
+        // The archive's retention period starts at the death, so use the latest time that any clock
+        // may show.
         let death = Death {
             at: self.time().latest_ms(),
             cause,
@@ -345,9 +353,9 @@ impl Row {
         });
     }
 
-    /// Ends the lease of the running job and refunds its try, because no worker will report to a restored cluster. The
-    /// job can then rerun at once, before the app objects that it called forget the idempotency keys of those calls.
-    /// Returns whether a job was running.
+    /// Ends the lease of the running job and refunds its try, because no worker will report to a
+    /// restored cluster. The job can then rerun at once, before the app objects that it called
+    /// forget the idempotency keys of those calls. Returns whether a job was running.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;

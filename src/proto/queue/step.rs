@@ -1,6 +1,6 @@
-//! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a worker, and a
-//! report gives the worker's result. Steps and replies are sent between nodes, so their variants are appended, never
-//! reordered.
+//! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a
+//! worker, and a report gives the worker's result. Steps and replies are sent between nodes, so
+//! their variants are appended, never reordered.
 
 #[cfg(test)]
 mod tests;
@@ -19,9 +19,11 @@ use ringfort_base::id::OpId;
 pub const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// How long a job waits after [`Report::Release`] before it can be taken again.
 const RELEASE_PAUSE_MS: u64 = 1_000;
-/// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by [`JOB_BYTES_MAX`] bytes.
+/// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by
+/// [`JOB_BYTES_MAX`] bytes.
 const RESERVE_JOBS: usize = 32;
-/// Limits for a whole row, including dead jobs that are not archived yet. They keep it below the maximum value size.
+/// Limits for a whole row, including dead jobs that are not archived yet. They keep it below the
+/// maximum value size.
 const ROW_JOBS_MAX: usize = 576;
 const ROW_BYTES_MAX: usize = 768 << 10;
 
@@ -53,10 +55,11 @@ pub enum Step {
     Order(JobCommand, TargetJobs),
     /// Only advances the row to the current time.
     Advance,
-    /// A put made by the app's job with this id. If that job is dead, the put may reuse its idempotency key.
+    /// A put made by the app's job with this id. If that job is dead, the put may reuse its
+    /// idempotency key.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that uses no try, for a worker that survives when a job crashes. The worker reports such a crash with
-    /// [`Report::Charge`].
+    /// A take that uses no try, for a worker that survives when a job crashes. The worker reports
+    /// such a crash with [`Report::Charge`].
     Lease {
         lease_ms: u64,
     },
@@ -66,8 +69,8 @@ pub enum Step {
     Revive(String),
     /// A put that a request of this device has caused.
     PutByDevice(NewJob, Tag),
-    /// A report and, if that changes its job, a take. The reply is that of the take if it leases a job, and otherwise
-    /// that of the report.
+    /// A report and, if that changes its job, a take. The reply is that of the take if it leases a
+    /// job, and otherwise that of the report.
     ReportAndTake {
         job: Tag,
         take: Tag,
@@ -108,10 +111,11 @@ impl From<LeaseTerms> for Step {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reserve {
     None,
-    /// For a job that has already put jobs into this group, and would repeat those puts if it had to run again.
+    /// For a job that has already put jobs into this group, and would repeat those puts if it had
+    /// to run again.
     Single,
-    /// For a job whose own group is at least as full as the target. This prevents deadlock: among groups that wait for
-    /// each other, the fullest can always make progress.
+    /// For a job whose own group is at least as full as the target. This prevents deadlock: among
+    /// groups that wait for each other, the fullest can always make progress.
     Double,
 }
 
@@ -185,7 +189,8 @@ pub enum Reply {
     Taken(LeasedJob),
     /// The report has changed the job.
     Noted,
-    /// The command has changed `jobs` jobs. Another `left` jobs stay dead, because the group is full.
+    /// The command has changed `jobs` jobs. Another `left` jobs stay dead, because the group is
+    /// full.
     Ordered {
         jobs: usize,
         left: usize,
@@ -262,7 +267,8 @@ impl Reply {
 }
 
 impl NewJob {
-    /// A hash of the body, to recognize a repeated put. It omits the options, because a repeat may recompute its delay.
+    /// A hash of the body, to recognize a repeated put. It omits the options, because a repeat may
+    /// recompute its delay.
     pub(crate) fn digest(&self) -> u64 {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         checksum::sha256_u64(&[body.as_bytes()])
@@ -270,8 +276,9 @@ impl NewJob {
 }
 
 impl Row {
-    /// Applies a [`Step::UndoTake`], and returns whether the row has changed. Call it before [`Self::advance`], which
-    /// would kill the job if an outage has outlasted the lease of its last try.
+    /// Applies a [`Step::UndoTake`], and returns whether the row has changed. Call it before
+    /// [`Self::advance`], which would kill the job if an outage has outlasted the lease of its last
+    /// try.
     pub fn undo_take(&mut self, step: &Step) -> bool {
         let Step::UndoTake { job, take } = step else {
             return false;
@@ -280,7 +287,8 @@ impl Row {
             .is_a_change()
     }
 
-    /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the new job or take.
+    /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the
+    /// new job or take.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
             Step::Put(new) => self.put(new, tag, None, Reserve::None, None),
@@ -310,7 +318,8 @@ impl Row {
                 let jobs_before = self.jobs.len();
                 let reply = self.apply_report(*job, *take, report);
                 if self.jobs.len() < jobs_before {
-                    // Move the group after all other ready groups, so that its backlog does not starve them.
+                    // Move the group after all other ready groups, so that its backlog does not
+                    // starve them.
                     self.ready = Some(self.at);
                 }
                 reply
@@ -348,7 +357,8 @@ impl Row {
         self.jobs.iter().chain(&self.dead).map(Job::bytes).sum()
     }
 
-    /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`] means full.
+    /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`]
+    /// means full.
     pub fn fill_level(&self) -> usize {
         self.jobs
             .iter()
@@ -357,7 +367,8 @@ impl Row {
             .max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
 
-    /// Whether the group is too full for the largest possible job. JSON escaping can double a job's size.
+    /// Whether the group is too full for the largest possible job. JSON escaping can double a job's
+    /// size.
     pub fn may_refuse_puts(&self) -> bool {
         let largest_job = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
         self.jobs.len() >= GROUP_JOBS_MAX
@@ -411,8 +422,8 @@ impl Row {
             };
         }
 
-        // An app object may repeat its put after the idempotency key is forgotten. Deriving the id from that key lets
-        // workers detect the duplicate.
+        // An app object may repeat its put after the idempotency key is forgotten. Deriving the id
+        // from that key lets workers detect the duplicate.
         let id = if new.since_ms.is_some() {
             once.unwrap_or(id)
         } else {
@@ -455,8 +466,8 @@ impl Row {
         Reply::Put(id)
     }
 
-    /// Leases the first job. An ordinary take uses a try up front, so that a job which crashes its workers runs out of
-    /// tries.
+    /// Leases the first job. An ordinary take uses a try up front, so that a job which crashes its
+    /// workers runs out of tries.
     fn take(&mut self, lease_ms: u64, take: Tag, tries_used: u32) -> Reply {
         let from_ms = self.time().latest_ms();
         let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() {
@@ -500,8 +511,8 @@ impl Row {
         }
     }
 
-    /// Applies a worker's report. A receipt stays valid after its lease until the next take, so that work which
-    /// finishes late need not be repeated.
+    /// Applies a worker's report. A receipt stays valid after its lease until the next take, so
+    /// that work which finishes late need not be repeated.
     fn apply_report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
         let from_ms = self.time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
@@ -633,8 +644,8 @@ impl Row {
         }
     }
 
-    /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can be both in this row
-    /// and in the archive, so one that is already live is not added again.
+    /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can
+    /// be both in this row and in the archive, so one that is already live is not added again.
     fn revive(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] =
             [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));

@@ -1,6 +1,6 @@
-//! An in-memory window over the next ready rows of one queue on one node. The driver fills it from the `ready` index
-//! and passes it every row change. The window thus holds exactly the rows up to its end position, and later rows cost
-//! no memory.
+//! An in-memory window over the next ready rows of one queue on one node. The driver fills it from
+//! the `ready` index and passes it every row change. The window thus holds exactly the rows up to
+//! its end position, and later rows cost no memory.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ pub const REFILL_ROWS_MAX: u32 = 1024;
 pub const LOOK_AHEAD_MS: u64 = 10 * SKEW_MS;
 /// A row that is offered, and does not change, is offered again after this time.
 const RESERVATION_MS: u64 = 1_000;
-/// A job without a group may go before one that is this much older, if that saves a request to another node.
+/// A job without a group may go before one that is this much older, if that saves a request to
+/// another node.
 const OVERTAKE_MS: u64 = 100;
 /// The most rows that such a job may pass.
 const OVERTAKE_ROWS_MAX: usize = 64;
@@ -50,7 +51,8 @@ pub struct OfferContext {
     /// The cluster's time.
     pub now_ms: u64,
     pub steady_ms: u64,
-    /// The partitions for which this node is the first owner: the first live node among their replicas.
+    /// The partitions for which this node is the first owner: the first live node among their
+    /// replicas.
     pub leads: Partitions,
 }
 
@@ -71,12 +73,14 @@ impl Window {
             .then_some(&self.end)
     }
 
-    /// Extends the window to the position that a search has reached. Pass the search's rows to [`Self::update_row`] next.
+    /// Extends the window to the position that a search has reached. Pass the search's rows to
+    /// [`Self::update_row`] next.
     pub fn extend_to(&mut self, end: Position) {
         self.end = end;
     }
 
-    /// Updates the entry of `key` with the head and version of the local row, or removes it if `stored` is `None`.
+    /// Updates the entry of `key` with the head and version of the local row, or removes it if
+    /// `stored` is `None`.
     pub fn update_row(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
         let old = self
             .ready_by_key
@@ -95,8 +99,8 @@ impl Window {
             return;
         }
 
-        // Keep the reservation if the version is unchanged: the first Paxos phase of a take rewrites the stored cell
-        // with the same value.
+        // Keep the reservation if the version is unchanged: the first Paxos phase of a take
+        // rewrites the stored cell with the same value.
         let reserved_until_ms = old
             .filter(|old| old.version == version)
             .map_or(0, |old| old.reserved_until_ms);
@@ -147,7 +151,8 @@ impl Window {
         offer
     }
 
-    /// The partition whose first owner should get the next request for an offer. `None` if no row is ready.
+    /// The partition whose first owner should get the next request for an offer. `None` if no row
+    /// is ready.
     pub fn preferred_partition(&self, moment: &OfferContext) -> Option<PartitionId> {
         let upcoming = self
             .rows
@@ -166,7 +171,8 @@ impl Window {
         Some(own.map_or(oldest.partition, |(_, entry)| entry.partition))
     }
 
-    /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
+    /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at
+    /// [`SKEW_MS`].
     pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
         let upcoming = self
             .rows

@@ -1,8 +1,9 @@
 //! The messages between two sites, and the decisions about them.
 //!
-//! A log entry only names a key. The sender reads the key's current object, and the receiver merges it as a replica would.
-//! So order and repeats do not matter. Two rules keep a deleted value from coming back. A tombstone is not purged while its
-//! entry waits. And an object is merged only under the [`Floors`] that the receiver had before the sender read it.
+//! A log entry only names a key. The sender reads the key's current object, and the receiver merges
+//! it as a replica would. So order and repeats do not matter. Two rules keep a deleted value from
+//! coming back. A tombstone is not purged while its entry waits. And an object is merged only under
+//! the [`Floors`] that the receiver had before the sender read it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -36,7 +37,8 @@ pub const KEYS_MAX: usize = 500;
 const NAMED_MAX: usize = 10;
 /// The format level that every site takes. At level 4, records also have [notes](map::KeyedAdds).
 pub const LEVEL: Level = crate::migrate::LEVEL_ONE;
-/// Each correction of the offset between the sites' clocks is a change of the control state, so a smaller error stays.
+/// Each correction of the offset between the sites' clocks is a change of the control state, so a
+/// smaller error stays.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
@@ -45,7 +47,8 @@ const CONTEXT: &[u8] = b"site exchange";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame<T> {
     pub cluster: ClusterId,
-    /// In a call, the highest level that the caller takes. In a reply, the highest that both sites take.
+    /// In a call, the highest level that the caller takes. In a reply, the highest that both sites
+    /// take.
     pub level: Level,
     pub body: T,
 }
@@ -148,8 +151,9 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// For how much longer a linked bucket keeps this tombstone. A deleted record remembers how much of each counter it removed. If
-/// it were purged and written again, the other site would forget that too, and a concurrent add would bring the whole count back.
+/// For how much longer a linked bucket keeps this tombstone. A deleted record remembers how much of
+/// each counter it removed. If it were purged and written again, the other site would forget that
+/// too, and a concurrent add would bring the whole count back.
 pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
     map::resets_kept_until_ms(object)
         .filter(|_| !Mutant::PurgeARemovedCounter.is_on())
@@ -206,7 +210,8 @@ pub struct Report {
     pub oldest: Option<String>,
     /// Why the calling site cannot send or receive.
     pub error: Option<String>,
-    /// How far the answering site's clock is from the caller's, beyond what the line's delay explains.
+    /// How far the answering site's clock is from the caller's, beyond what the line's delay
+    /// explains.
     pub skew_ms: u64,
 }
 
@@ -236,7 +241,8 @@ pub struct Compared {
 }
 
 impl Compared {
-    /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up to there.
+    /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up
+    /// to there.
     pub fn add(&mut self, mine: &Page, theirs: &Page) {
         let in_range =
             |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
@@ -290,7 +296,8 @@ pub enum Call {
     Offer,
     Retired1(crate::message::Retired),
     Beat(Report),
-    /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for the floors.
+    /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for
+    /// the floors.
     Deliver(Option<(Floors, Parcel)>),
     /// Confirms a batch and waits a moment for the next.
     Fetch {
@@ -299,7 +306,8 @@ pub enum Call {
     },
     /// Keys of the batch that did not fit its parcel, or must be read again.
     Read(Vec<Wanted>),
-    /// Asks whether the receiver's page of this range has this sum. Both sites expire values by `now_ms`.
+    /// Asks whether the receiver's page of this range has this sum. Both sites expire values by
+    /// `now_ms`.
     Compare {
         bucket: String,
         after: Blob,
@@ -321,7 +329,8 @@ pub enum Call {
         batch: String,
         keys: Vec<Wanted>,
     },
-    /// Uses up the invite, after the caller has checked what both sites hold. The secret with this hash replaces it.
+    /// Uses up the invite, after the caller has checked what both sites hold. The secret with this
+    /// hash replaces it.
     Accept {
         hash: [u8; 32],
         theirs: BTreeMap<String, Definition>,
@@ -369,15 +378,16 @@ pub enum News {
     Granted(Granted),
 }
 
-/// A lower bound on the difference of two clocks. The other was read between `sent_ms` and `back_ms` of this one.
+/// A lower bound on the difference of two clocks. The other was read between `sent_ms` and
+/// `back_ms` of this one.
 pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
     sent_ms
         .saturating_sub(theirs_ms)
         .max(theirs_ms.saturating_sub(back_ms))
 }
 
-/// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The other clock was read
-/// between `sent_ms` and `back_ms` of this one.
+/// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The
+/// other clock was read between `sent_ms` and `back_ms` of this one.
 pub fn new_clock_offset(known_ms: i64, sent_ms: u64, back_ms: u64, theirs_ms: u64) -> Option<i64> {
     let [sent, back] = [sent_ms, back_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
     let is_ruled_out = skew_ms(sent, back, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;

@@ -1,6 +1,6 @@
-//! Decides whether a bucket that exists on both sites may be linked. From then on the sites merge all that they hold,
-//! including deleted keys, as if it had been written while the line was down. That is right only for data whose history
-//! both sites have seen.
+//! Decides whether a bucket that exists on both sites may be linked. From then on the sites merge
+//! all that they hold, including deleted keys, as if it had been written while the line was down.
+//! That is right only for data whose history both sites have seen.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +59,8 @@ pub enum Obstacle {
     /// The deletes would remove the other site's values.
     OnlyDeletesHere,
     OnlyDeletesThere,
-    /// A number that was copied from the other site includes its adds, which would then count on top of it.
+    /// A number that was copied from the other site includes its adds, which would then count on
+    /// top of it.
     Counters,
     Ttl,
 }

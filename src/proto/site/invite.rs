@@ -1,4 +1,5 @@
-//! The code in the line of `ringfort site invite`: whom to call, whom to trust, and a secret that works once.
+//! The code in the line of `ringfort site invite`: whom to call, whom to trust, and a secret that
+//! works once.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,8 @@ pub fn hash(secret: &str) -> [u8; 32] {
 }
 
 impl Code {
-    /// The command for the other cluster. It names the terms, so that whoever pastes it sees which data will leave.
+    /// The command for the other cluster. It names the terms, so that whoever pastes it sees which
+    /// data will leave.
     pub fn line(&self, terms: &Terms) -> String {
         let buckets: Vec<&str> = terms.buckets.iter().map(String::as_str).collect();
         let direction = terms.direction.reversed().name();

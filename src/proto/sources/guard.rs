@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::tasks::ledger::Outcome;
 
-/// A file that lacks more than this percentage of the bucket is probably another file, so none of it is stored.
+/// A file that lacks more than this percentage of the bucket is probably another file, so none of
+/// it is stored.
 const WRONG_FILE_PERCENT: u8 = 50;
 
 /// Why a run did not succeed. Stored: variants are appended, never reordered.

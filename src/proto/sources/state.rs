@@ -1,4 +1,5 @@
-//! Sources as replicated state: their runs, what they remember of the last file, and the commands that change them.
+//! Sources as replicated state: their runs, what they remember of the last file, and the commands
+//! that change them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,8 +52,8 @@ pub struct Memory {
     /// The file that waits for an approval.
     pub held: Option<FileHash>,
     pub approved: Option<FileHash>,
-    /// The bucket's keys before the first file that was stored without its removals. The rows which such files add
-    /// must not shrink the share of the vanished ones.
+    /// The bucket's keys before the first file that was stored without its removals. The rows which
+    /// such files add must not shrink the share of the vanished ones.
     pub keys_before_hold: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -61,7 +62,8 @@ pub struct Memory {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imported {
-    /// The last try after which that was true. A later try that never reported may have written anything.
+    /// The last try after which that was true. A later try that never reported may have written
+    /// anything.
     pub fence: u64,
     pub bucket: BucketId,
     pub hash: FileHash,
@@ -169,7 +171,8 @@ impl fmt::Display for Counts {
 }
 
 impl Run {
-    /// Keeps what the run did to the columns behind `detail`, because the stored form has no field for it.
+    /// Keeps what the run did to the columns behind `detail`, because the stored form has no field
+    /// for it.
     pub fn set_columns(&mut self, columns: Option<&str>) {
         self.detail = self.detail.replace(BEFORE_COLUMNS, " ");
         self.detail.extend(
@@ -218,7 +221,8 @@ impl Source {
     }
 
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
-        // A user who may define a source must not obtain its secret by pointing it at their own server.
+        // A user who may define a source must not obtain its secret by pointing it at their own
+        // server.
         let kept = self
             .secret
             .take()

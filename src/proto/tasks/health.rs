@@ -1,12 +1,15 @@
-//! Decides whether a task needs an operator, and says why without quoting its program: alarms and bundles leave the site.
+//! Decides whether a task needs an operator, and says why without quoting its program: alarms and
+//! bundles leave the site.
 
 use super::definition::Definition;
 use super::ledger::{End, Outcome};
 use super::state::Task;
 
-/// A run that reaches no program for this long will not recover by itself, and its row comes only when `late` is over.
+/// A run that reaches no program for this long will not recover by itself, and its row comes only
+/// when `late` is over.
 const UNREACHED_MS: u64 = 60_000;
-/// A command that always runs is restarted at once. It counts as failing after this many errors within [`RESTARTS_MS`].
+/// A command that always runs is restarted at once. It counts as failing after this many errors
+/// within [`RESTARTS_MS`].
 const RESTARTS: usize = 3;
 const RESTARTS_MS: u64 = 10 * 60_000;
 

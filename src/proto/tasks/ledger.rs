@@ -1,5 +1,5 @@
-//! The ledger of a task: a row for each run, and one for ticks that did not run. The latest rows are task state; nodes copy
-//! them into a bucket before they leave it.
+//! The ledger of a task: a row for each run, and one for ticks that did not run. The latest rows
+//! are task state; nodes copy them into a bucket before they leave it.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,12 +8,15 @@ use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
 use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
 
-/// Rows of a task that may wait for the ledger's bucket. While it takes no writes, further rows are summed into one.
+/// Rows of a task that may wait for the ledger's bucket. While it takes no writes, further rows are
+/// summed into one.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
-/// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
+/// The bucket of all ledgers. No bucket of a user can have this name, and no request for values
+/// reaches it.
 pub const BUCKET: &str = "~runs";
-/// In a note, what follows this is the last output of a program. Only those who may read data get it.
+/// In a note, what follows this is the last output of a program. Only those who may read data get
+/// it.
 pub const BEFORE_OUTPUT: &str = "\noutput:\n";
 
 /// The format of a row in it.

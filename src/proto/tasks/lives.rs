@@ -1,5 +1,6 @@
-//! The lives that may hold ids of registers. A row names its holder, and this table says whether that life continues.
-//! So one command frees all ids of a dead program, and no row changes before a rival asks for it.
+//! The lives that may hold ids of registers. A row names its holder, and this table says whether
+//! that life continues. So one command frees all ids of a dead program, and no row changes before a
+//! rival asks for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +11,8 @@ use super::program::Life;
 use ringfort_base::id::BucketId;
 
 pub(super) const ENROLLED_MAX: usize = 1000;
-/// Retired lives whose heartbeats are refused. An older one could enrol again, but gets no id back that has moved.
+/// Retired lives whose heartbeats are refused. An older one could enrol again, but gets no id back
+/// that has moved.
 const RETIRED_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

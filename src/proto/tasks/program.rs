@@ -1,4 +1,5 @@
-//! Programs beside the nodes. A *life* names one process of a program, so two processes with one name are never taken for one.
+//! Programs beside the nodes. A *life* names one process of a program, so two processes with one
+//! name are never taken for one.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ const PROGRAM_NAME_BYTES_MAX: usize = 80;
 /// How long a silent program stays in the list, for an operator who looks for it.
 const PROGRAM_LISTED_MS: u64 = 60_000;
 
-/// One process of a program. Its text has all three fields, so it stays good at any node and under any leader.
+/// One process of a program. Its text has all three fields, so it stays good at any node and under
+/// any leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
     pub name: String,
@@ -70,7 +72,8 @@ pub struct Holder {
     pub node: String,
     /// None where the node calls.
     pub life: Option<Life>,
-    /// Identifies one wait for a try, so that a node whose response was lost gets the same try when it asks again.
+    /// Identifies one wait for a try, so that a node whose response was lost gets the same try when
+    /// it asks again.
     pub ticket: u64,
 }
 

@@ -1,4 +1,5 @@
-//! When a task is due. A tick is a moment in UTC that follows from the schedule alone, never from the last run.
+//! When a task is due. A tick is a moment in UTC that follows from the schedule alone, never from
+//! the last run.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats wait.
+/// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats
+/// wait.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
@@ -42,8 +44,8 @@ impl Ticks {
 }
 
 impl Schedule {
-    /// A cron expression of five fields in a zone of the IANA database. Fails if either is invalid, or the expression
-    /// is never due.
+    /// A cron expression of five fields in a zone of the IANA database. Fails if either is invalid,
+    /// or the expression is never due.
     pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
         let calendar = Calendar::new(&expression, zone.trim())?;
@@ -72,7 +74,8 @@ impl Schedule {
         self.overtaken(first_ms, self.next(now_ms).unwrap_or(now_ms))
     }
 
-    /// The ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`; that one alone where there are none.
+    /// The ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`; that one
+    /// alone where there are none.
     pub fn overtaken(&self, first_ms: u64, now_ms: u64) -> Ticks {
         let mut ticks = Ticks::one(first_ms);
         match self {
@@ -130,7 +133,8 @@ impl Calendar {
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed);
-        // Debian's cron looks only at the first character of a field, so `*/2` counts as a star and `0-23/2` does not.
+        // Debian's cron looks only at the first character of a field, so `*/2` counts as a star and
+        // `0-23/2` does not.
         let has_star = |field| {
             expression
                 .split(' ')

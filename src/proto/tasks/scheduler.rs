@@ -1,11 +1,14 @@
-//! The scheduler: it runs on the leader of the control group, gets all heartbeats, and decides when a try begins or is taken
-//! away. Its memory is not replicated.
+//! The scheduler: it runs on the leader of the control group, gets all heartbeats, and decides when
+//! a try begins or is taken away. Its memory is not replicated.
 //!
-//! A holder may work for nine tenths of its patience after a heartbeat: its *lease*. No lease outlasts its try, because
-//! 1. a try is taken away only after a whole patience of silence, and a new leader counts that from its own beginning;
+//! A holder may work for nine tenths of its patience after a heartbeat: its *lease*. No lease
+//! outlasts its try, because
+//! 1. a try is taken away only after a whole patience of silence, and a new leader counts that from
+//!    its own beginning;
 //! 2. a lease counts from the moment at which a majority last confirmed the leader;
 //! 3. the leader renews no try that it has decided to take away;
-//! 4. a leader answers only after its `Lead` command, which makes the state refuse late decisions of earlier leaders.
+//! 4. a leader answers only after its `Lead` command, which makes the state refuse late decisions
+//!    of earlier leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,16 +28,19 @@ use ringfort_base::{time, units};
 
 /// Tries that start in one second; further ones wait. Each costs the control group two commands.
 const TASK_STARTS_PER_S_MAX: usize = 20;
-/// A leader that was paused or had no majority for this long may have missed heartbeats, and measures silence afresh.
+/// A leader that was paused or had no majority for this long may have missed heartbeats, and
+/// measures silence afresh.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
-/// A waiting program takes over within this time after the holder's patience. Without one the try ends by itself.
+/// A waiting program takes over within this time after the holder's patience. Without one the try
+/// ends by itself.
 const SUCCESSOR_MS: u64 = 1000;
 
 /// What nodes ask the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Asks for a try. `is_repeated`: the node asks again for a program that waits, and may be dead by now.
+    /// Asks for a try. `is_repeated`: the node asks again for a program that waits, and may be dead
+    /// by now.
     Take {
         name: String,
         holder: Holder,
@@ -130,7 +136,8 @@ pub struct Scheduler {
     listened_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, Timers>,
     programs: Programs,
-    /// Lives that it has decided to retire. They get no further lease, also if that command is lost.
+    /// Lives that it has decided to retire. They get no further lease, also if that command is
+    /// lost.
     retiring: BTreeSet<u64>,
     /// The current second, and the revisions on which tries began in it.
     starts: (u64, BTreeSet<u64>),
@@ -139,7 +146,8 @@ pub struct Scheduler {
 /// What the scheduler keeps of a task.
 #[derive(Debug, Clone, Copy, Default)]
 struct Timers {
-    /// The task's id, its fence, and whether that try is running. A change resets the next three fields.
+    /// The task's id, its fence, and whether that try is running. A change resets the next three
+    /// fields.
     phase: (u64, u64, bool),
     since_ms: u64,
     beat_ms: u64,
@@ -274,7 +282,8 @@ impl Scheduler {
         }
     }
 
-    /// An earlier leader may have renewed a life up to the moment at which this one began to listen.
+    /// An earlier leader may have renewed a life up to the moment at which this one began to
+    /// listen.
     fn silence_ms(&self, life: &Life, now: Now) -> u64 {
         self.programs
             .silence_ms(life, now.steady_ms)
@@ -556,7 +565,8 @@ impl Timers {
                 Decision::Again { holder },
             ),
             (Some(Run { last_try, .. }), _) => {
-                // A try that reached no program has a later fence than `last_try`, and the next one follows at once.
+                // A try that reached no program has a later fence than `last_try`, and the next one
+                // follows at once.
                 let failed = last_try.as_ref().filter(|last| last.fence == task.fence);
                 let pause_ms =
                     failed.map_or(0, |last| TASK_RETRY_MS << last.number.saturating_sub(1));
@@ -682,7 +692,8 @@ impl Timers {
         if task.must_rewind(now_ms) {
             return Some(Decision::Rewind);
         }
-        // Stored at once, because the next start with a wrong clock would overwrite the cursor that was set aside.
+        // Stored at once, because the next start with a wrong clock would overwrite the cursor that
+        // was set aside.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";

@@ -1,8 +1,8 @@
-//! Tasks as replicated state, and the commands that change it. Commands carry their ticks: no zone table is read here, so
-//! nodes of different releases come to the same state.
+//! Tasks as replicated state, and the commands that change it. Commands carry their ticks: no zone
+//! table is read here, so nodes of different releases come to the same state.
 //!
-//! Invariants: a fence is given once. Every tick up to a task's cursor is its run or has a row. A decision counts only if it
-//! comes from the latest leader and names the task's present revision.
+//! Invariants: a fence is given once. Every tick up to a task's cursor is its run or has a row. A
+//! decision counts only if it comes from the latest leader and names the task's present revision.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +25,11 @@ use ringfort_base::shared::Shared;
 /// Tasks of a cluster. At the shortest interval they make `TASK_STARTS_PER_S_MAX` starts.
 const TASKS_MAX: usize = 200;
 
-/// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand years.
+/// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand
+/// years.
 pub const FENCE_JUMP: u64 = 1 << 32;
-/// A task waits out a step back of the clocks up to this size, so that an ordinary correction repeats no tick.
+/// A task waits out a step back of the clocks up to this size, so that an ordinary correction
+/// repeats no tick.
 pub const CLOCK_STEP_MS_MAX: u64 = 5 * 60_000;
 /// After a larger step than this, a task does not even wait for ticks that have run.
 const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
@@ -66,7 +68,8 @@ pub struct Task {
     pub(super) cursor_ms: u64,
     /// The cursor before it was last moved back.
     set_aside_ms: u64,
-    /// A schedule that was replaced, with the times after and until which its ticks still need their row.
+    /// A schedule that was replaced, with the times after and until which its ticks still need
+    /// their row.
     pub replaced: Option<(Schedule, u64, u64)>,
     /// When somebody last asked for a run by hand, and the last such time that got a run or a row.
     requested_ms: u64,
@@ -134,7 +137,8 @@ pub enum Change {
     RunNow {
         at_ms: u64,
     },
-    /// A holder reports the end of its try. [`Outcome::Missed`] says that nothing happened, and the try does not count.
+    /// A holder reports the end of its try. [`Outcome::Missed`] says that nothing happened, and the
+    /// try does not count.
     Report {
         fence: u64,
         end: End,
@@ -251,7 +255,8 @@ impl Tasks {
             }
             TaskCommand::Remove { name } => {
                 let task = self.named(&name)?;
-                // A new task of this name would begin while the old holder still counts on its lease.
+                // A new task of this name would begin while the old holder still counts on its
+                // lease.
                 if task.definition.is_always() && task.run.is_some() {
                     return Err(TaskError::conflict(
                         &name,
@@ -433,7 +438,8 @@ impl Tasks {
                 replaced: None,
                 ..Task::clone(wanted)
             });
-            // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a wrong clock.
+            // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a
+            // wrong clock.
             task.redefine(wanted.definition.clone(), wanted.cursor_ms.min(now_ms));
             task.fence = task.fence.max(wanted.fence);
             (task.paused, task.resumed_ms, task.requested_ms) =
@@ -467,7 +473,8 @@ impl Task {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
-    /// The cursor that was set aside, if the clock has leapt forward to it: then the early clock was the wrong one.
+    /// The cursor that was set aside, if the clock has leapt forward to it: then the early clock
+    /// was the wrong one.
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
         if !(self.cursor_ms + 1..=now_ms).contains(&self.set_aside_ms) {
             return None;
@@ -482,8 +489,9 @@ impl Task {
         has_leapt.then_some(self.set_aside_ms)
     }
 
-    /// Whether the clocks went back so far that the cursor holds up a tick that should run. The task cannot know which clock was
-    /// the wrong one, so it follows the present one unless its latest rows show that the next tick has run.
+    /// Whether the clocks went back so far that the cursor holds up a tick that should run. The
+    /// task cannot know which clock was the wrong one, so it follows the present one unless its
+    /// latest rows show that the next tick has run.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_held_up = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);

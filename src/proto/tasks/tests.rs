@@ -1,4 +1,5 @@
-//! The failures of tasks one by one, and their stored bytes. The simulator mixes them (`tests/sim/tasks.rs`).
+//! The failures of tasks one by one, and their stored bytes. The simulator mixes them
+//! (`tests/sim/tasks.rs`).
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
-//! The latest events of one bucket, for the clients of one node. Clients with the same prefix share one queue of
-//! numbers, and all share the events. So memory is bounded however slowly they read: a client that falls behind gets a
-//! reset.
+//! The latest events of one bucket, for the clients of one node. Clients with the same prefix share
+//! one queue of numbers, and all share the events. So memory is bounded however slowly they read: a
+//! client that falls behind gets a reset.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,8 @@ const KEPT_MS: u64 = 60_000;
 /// A prefix stays this long after its last client, so that a client can reconnect without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// Prefixes that stay without a client, about 20 MiB at most. A client of any further one gets a reset when it returns.
+/// Prefixes that stay without a client, about 20 MiB at most. A client of any further one gets a
+/// reset when it returns.
 const LINGERING_MAX: usize = 16_384;
 
 /// What a client gets next, with the number to continue from.

@@ -1,4 +1,5 @@
-//! The keys of one bucket that changed on one node, in the order of its journal, for the nodes that poll it.
+//! The keys of one bucket that changed on one node, in the order of its journal, for the nodes that
+//! poll it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -40,8 +41,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Adds a changed key with the context of what the owner holds. A key whose tombstone was purged before this poll has
-    /// none, so only a reset can tell the clients of its deletion.
+    /// Adds a changed key with the context of what the owner holds. A key whose tombstone was
+    /// purged before this poll has none, so only a reset can tell the clients of its deletion.
     pub fn add(&mut self, key: Blob, held: Option<Context>) {
         match held {
             Some(context) => self.changes.push((key, context)),
@@ -92,7 +93,8 @@ impl Feed {
         self.first += 1;
     }
 
-    /// The keys after `cursor`, the position after them, and whether there is a gap before that position.
+    /// The keys after `cursor`, the position after them, and whether there is a gap before that
+    /// position.
     pub fn poll(
         &mut self,
         poller: NodeId,

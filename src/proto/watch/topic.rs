@@ -8,8 +8,9 @@ pub const NAME_BYTES_MAX: usize = 45;
 /// A counter follows the milliseconds, as in method 1 of the RFC.
 const COUNTER_BITS: u32 = 12;
 
-/// Keys keep rising through a step back of the clock up to this size. After a larger one they follow the clock, or one
-/// wrong date would sort this node's keys after those of all others until that date.
+/// Keys keep rising through a step back of the clock up to this size. After a larger one they
+/// follow the clock, or one wrong date would sort this node's keys after those of all others until
+/// that date.
 pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
 /// Gives one node's keys in rising order.

@@ -1,7 +1,9 @@
-//! Turns the reports of a bucket's owners into events, or into a reset where it cannot be sure to have all.
+//! Turns the reports of a bucket's owners into events, or into a reset where it cannot be sure to
+//! have all.
 //!
-//! An acknowledged write is on W owners. So while n − W + 1 owners of each partition are heard without a gap, one of them
-//! reports it. A report is kept until a quorum read has included what its owner holds.
+//! An acknowledged write is on W owners. So while n − W + 1 owners of each partition are heard
+//! without a gap, one of them reports it. A report is kept until a quorum read has included what
+//! its owner holds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,14 +16,17 @@ use ringfort_base::id::{NodeId, PartitionId};
 
 /// An owner is heard for this long after an answer: a poll's wait, and time for one that is lost.
 const HEARD_FOR_MS: u64 = 3500;
-/// The first reset waits this long for owners that have not answered yet, because each first answer causes another.
+/// The first reset waits this long for owners that have not answered yet, because each first answer
+/// causes another.
 const START_WAIT_MS: u64 = 1000;
 /// While changes may go unnoticed, clients get a reset this often.
 const RESET_EVERY_MS: u64 = 5000;
-/// Keys that wait for their read; about 250,000 short ones. Beyond it a reset is cheaper than catching up.
+/// Keys that wait for their read; about 250,000 short ones. Beyond it a reset is cheaper than
+/// catching up.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 const READS_MAX: usize = 128;
-/// Keys in each of two generations whose last event is remembered, so that the other owners' reports need no read.
+/// Keys in each of two generations whose last event is remembered, so that the other owners'
+/// reports need no read.
 const SETTLED_KEYS: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
@@ -54,8 +59,8 @@ struct Pending {
 #[derive(Debug)]
 struct Settled {
     found: Context,
-    /// The last report for which a read found nothing. A strong or purged deletion leaves no context, so only its
-    /// report distinguishes it from the previous deletion.
+    /// The last report for which a read found nothing. A strong or purged deletion leaves no
+    /// context, so only its report distinguishes it from the previous deletion.
     gone: Context,
 }
 
@@ -142,7 +147,8 @@ impl Tracker {
             .map(|(node, owner)| (*node, owner.cursor))
     }
 
-    /// Takes an owner's answer to a poll at `asked`. `wanted` gives the partition of each key that a client waits for.
+    /// Takes an owner's answer to a poll at `asked`. `wanted` gives the partition of each key that
+    /// a client waits for.
     pub fn report(
         &mut self,
         from: NodeId,
@@ -295,14 +301,16 @@ impl Tracker {
                 .iter()
                 .map(|(node, _)| *node)
                 .filter(|node| self.hears(*node, now_ms));
-            // This node's copy costs no message. After a failure it is the turn of the next reporter.
+            // This node's copy costs no message. After a failure it is the turn of the next
+            // reporter.
             let reporter =
                 heard.min_by_key(|node| *node != self.me || pending.failing_since_ms.is_some());
             if reporter.is_some() || pending.is_forced {
                 self.reading.insert(key.clone(), (pending, reporter));
                 return Some(Effect::Read { key, reporter });
             }
-            // Only silent owners hold it. It may still be acknowledged, so it waits for their return.
+            // Only silent owners hold it. It may still be acknowledged, so it waits for their
+            // return.
             if !pending.reports.is_empty() {
                 self.resting.insert(key.clone());
                 self.keep(
@@ -317,8 +325,8 @@ impl Tracker {
         None
     }
 
-    /// Takes the context that a read found: empty for no object, `None` if the read failed. Returns whether that is a
-    /// change.
+    /// Takes the context that a read found: empty for no object, `None` if the read failed. Returns
+    /// whether that is a change.
     pub fn read_ended(&mut self, key: &Blob, found: Option<&Context>, now_ms: u64) -> bool {
         let Some((mut pending, reporter)) = self.reading.remove(key) else {
             return false;
@@ -326,7 +334,8 @@ impl Tracker {
         let mut is_news = false;
         let came_meanwhile = self.pending.contains_key(key);
         if let Some(found) = found {
-            // A read without a reporter is no event, so it must not make the reports of that change look old.
+            // A read without a reporter is no event, so it must not make the reports of that change
+            // look old.
             if let Some((_, reported)) = pending
                 .reports
                 .iter()

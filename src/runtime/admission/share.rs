@@ -1,9 +1,10 @@
 //! Limits each caller to a share of a node's pools, so that one device cannot starve the others.
 //!
-//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a million devices, so it
-//! gets most of each pool, and leaves the rest to other callers. Programs and users of the console are not limited,
-//! because an admin has trusted them with more. A user or a visitor of the app's pages counts as a device, and all
-//! visitors together get a quarter of each pool.
+//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a
+//! million devices, so it gets most of each pool, and leaves the rest to other callers. Programs
+//! and users of the console are not limited, because an admin has trusted them with more. A user or
+//! a visitor of the app's pages counts as a device, and all visitors together get a quarter of each
+//! pool.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +30,8 @@ use ringfort_proto::access::fleet::{Pace, Volume};
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_WEIGHT: usize = 256;
-/// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset their volume.
+/// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset
+/// their volume.
 const WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used this fraction of its volume.
 const WRITER_FROM_ONE_IN: u64 = 64;
@@ -441,7 +443,8 @@ impl Share {
         part.grow(amount).map(|()| part)
     }
 
-    /// Takes an amount that can no longer be refused, even beyond the limit. It counts against later requests.
+    /// Takes an amount that can no longer be refused, even beyond the limit. It counts against
+    /// later requests.
     #[must_use]
     pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> Part {
         self.held(pool).fetch_add(amount, Ordering::Relaxed);
@@ -475,8 +478,8 @@ impl Share {
         ))
     }
 
-    /// Counts one request of a device under its fleet's current limits. The error is the number of seconds until the
-    /// device is within its rate again.
+    /// Counts one request of a device under its fleet's current limits. The error is the number of
+    /// seconds until the device is within its rate again.
     pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
@@ -491,7 +494,8 @@ impl Share {
         self.rates.lock().bytes_per_hour = bytes_per_hour;
     }
 
-    /// Counts an admitted request as this many operations instead of one. Fails like [`Self::admit_request`].
+    /// Counts an admitted request as this many operations instead of one. Fails like
+    /// [`Self::admit_request`].
     pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         let rate = rates.requests_per_s;
@@ -504,7 +508,8 @@ impl Share {
         self.use_volume(0)
     }
 
-    /// Refuses a file that would use up the volume and then fail, and says when all of it fits. Counts nothing.
+    /// Refuses a file that would use up the volume and then fail, and says when all of it fits.
+    /// Counts nothing.
     pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
         let per_hour = self.rates.lock().bytes_per_hour;
         let used = self.rates.lock().volume;
@@ -549,8 +554,8 @@ impl Share {
             .map_or(Ok(()), |group| group.use_volume(bytes))
     }
 
-    /// Counts bytes that are written already, even beyond the volume. Later writes are refused until they are paid for.
-    /// Returns the seconds until then.
+    /// Counts bytes that are written already, even beyond the volume. Later writes are refused
+    /// until they are paid for. Returns the seconds until then.
     pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) -> u64 {
         let mut rates = self.rates.lock();
         let per_hour = rates.bytes_per_hour;
@@ -601,7 +606,8 @@ fn now_us() -> u64 {
 impl Drop for Share {
     fn drop(&mut self) {
         let mut by_owner = self.table.by_owner.lock();
-        // A new request may have inserted another share since the last reference to this one was dropped.
+        // A new request may have inserted another share since the last reference to this one was
+        // dropped.
         if by_owner
             .get(&self.owner)
             .is_some_and(|share| share.strong_count() == 0)

@@ -16,7 +16,8 @@ const CLOCK_POLL: Duration = Duration::from_millis(50);
 /// How long [`Cluster::stamp_ms`] extrapolates before it consults the clocks again.
 const STAMP_REFRESH_MS: u64 = 50;
 
-/// The last result of [`Cluster::stamp_ms`]. It runs on by the steady clock, so a jump of the own clock cannot reach a stamp.
+/// The last result of [`Cluster::stamp_ms`]. It runs on by the steady clock, so a jump of the own
+/// clock cannot reach a stamp.
 #[derive(Default)]
 pub(super) struct StampClock {
     /// What to add to the steady clock, wrapping.
@@ -27,8 +28,8 @@ pub(super) struct StampClock {
 }
 
 impl Cluster {
-    /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a dead node runs on from
-    /// its last report, and still outvotes a wrong one.
+    /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a
+    /// dead node runs on from its last report, and still outvotes a wrong one.
     fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
         let view = self.control.view();
         let peer_status = self.peer_status();
@@ -102,7 +103,8 @@ impl Cluster {
         stamp_ms
     }
 
-    /// Waits until [`Self::stamp_ms`] no longer rests on this node's clock alone. Fails on a node that has started alone.
+    /// Waits until [`Self::stamp_ms`] no longer rests on this node's clock alone. Fails on a node
+    /// that has started alone.
     pub async fn wait_for_stamps(&self) -> Result<(), NodeError> {
         let StampClock {
             valid_until_ms,
@@ -117,7 +119,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only from reports, which lag.
+    /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only
+    /// from reports, which lag.
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_own().latest_ms();
@@ -128,7 +131,8 @@ impl Cluster {
         }
     }
 
-    /// What a TTL that begins by this node's clock needs in addition, so that it does not end early.
+    /// What a TTL that begins by this node's clock needs in addition, so that it does not end
+    /// early.
     pub fn own_clock_behind_ms(&self) -> u64 {
         match self.time().filter(|time| time.doubt_ms > 0) {
             Some(disputed) => disputed
@@ -138,7 +142,8 @@ impl Cluster {
         }
     }
 
-    /// Whether this node has heard all clocks, or has waited long enough. For work that must go on in a minority too.
+    /// Whether this node has heard all clocks, or has waited long enough. For work that must go on
+    /// in a minority too.
     pub fn knows_time(&self) -> bool {
         if time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX {
             return true;

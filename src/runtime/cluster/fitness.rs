@@ -1,5 +1,6 @@
-//! Decides which node does work that any node can do, such as calls of objects, timers, jobs and the link to a second
-//! site. An unfit node still votes and answers, and gets such work only if no fit node is left.
+//! Decides which node does work that any node can do, such as calls of objects, timers, jobs and
+//! the link to a second site. An unfit node still votes and answers, and gets such work only if no
+//! fit node is left.
 
 use std::sync::atomic::Ordering;
 
@@ -47,8 +48,8 @@ impl Cluster {
         news.is_some_and(|news| news.serving == Serving::Yes && !news.alarms.is_impaired())
     }
 
-    /// The candidates that are up, in the order in which they take work: the fit ones, those that serve, and the rest.
-    /// Nodes that know the same agree on it.
+    /// The candidates that are up, in the order in which they take work: the fit ones, those that
+    /// serve, and the rest. Nodes that know the same agree on it.
     pub fn by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         let mut up: Vec<NodeId> = candidates
             .into_iter()

@@ -1,6 +1,7 @@
-//! Hints record which keys other owners have missed, for delivery when they return. Each node's hints form a queue of
-//! segments on disk (`store::hints`). Only the first and the last segment are in memory. Anti-entropy covers a hint that is
-//! lost or dropped, and a hint never counts towards a quorum.
+//! Hints record which keys other owners have missed, for delivery when they return. Each node's
+//! hints form a queue of segments on disk (`store::hints`). Only the first and the last segment are
+//! in memory. Anti-entropy covers a hint that is lost or dropped, and a hint never counts towards a
+//! quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,8 @@ const SEGMENT_BYTES: u64 = 512 * 1024;
 const OPEN_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// For all nodes together: 34 million such keys, or three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// Up to so many refused hints go to the end of the queue. More mean that the node refuses everything.
+/// Up to so many refused hints go to the end of the queue. More mean that the node refuses
+/// everything.
 const REQUEUED_MAX: usize = 1000;
 
 /// The segment that takes new hints.
@@ -175,8 +177,8 @@ impl Hints {
         }
     }
 
-    /// Moves on to a node's next segment, unless much of the current one is left. Returns the number of hints to deliver, or
-    /// `None` if the queue is empty. Blocks.
+    /// Moves on to a node's next segment, unless much of the current one is left. Returns the
+    /// number of hints to deliver, or `None` if the queue is empty. Blocks.
     pub fn load(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();
         let mut queues = self.queues.lock();

@@ -1,5 +1,5 @@
-//! Sends diagnostic requests to one node or to all, and names those that do not answer. The answer to a [`Question`] is
-//! JSON.
+//! Sends diagnostic requests to one node or to all, and names those that do not answer. The answer
+//! to a [`Question`] is JSON.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,7 +60,8 @@ pub struct NodeReply {
 }
 
 impl Cluster {
-    /// Asks all members at once, and returns their replies in the order of their ids. `own` is this node's answer.
+    /// Asks all members at once, and returns their replies in the order of their ids. `own` is this
+    /// node's answer.
     pub async fn diagnose_all(
         self: &Arc<Self>,
         request: &DiagnosisRequest,

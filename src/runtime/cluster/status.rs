@@ -1,5 +1,5 @@
-//! Which nodes are up and reachable, and what each reports of itself. Gossip writes the status of the others. The
-//! diagnostics write this node's own report, and gossip reads it.
+//! Which nodes are up and reachable, and what each reports of itself. Gossip writes the status of
+//! the others. The diagnostics write this node's own report, and gossip reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,7 +100,8 @@ impl Cluster {
         self.control.state().member(self.who.node).is_some() && self.undrained().is_empty()
     }
 
-    /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
+    /// The live nodes that this one can reach. A node can be up for others while its link to this
+    /// one stays broken.
     pub fn reached(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
         self.live()
@@ -109,8 +110,8 @@ impl Cluster {
             .collect()
     }
 
-    /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can serve. Devices are
-    /// then better served elsewhere. Otherwise empty.
+    /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can
+    /// serve. Devices are then better served elsewhere. Otherwise empty.
     pub fn misses(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
         let state = self.control.state();
@@ -124,8 +125,8 @@ impl Cluster {
         if lacks { broken } else { BTreeSet::new() }
     }
 
-    /// Whether this node has seen a majority of the data owners up since it started. Until then it has too few nodes to
-    /// ask.
+    /// Whether this node has seen a majority of the data owners up since it started. Until then it
+    /// has too few nodes to ask.
     #[must_use]
     pub fn has_met(&self) -> bool {
         if self.met.load(Ordering::Acquire) {
@@ -207,7 +208,8 @@ impl Cluster {
         report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Stores the peers' reports. Subscribers wake only for a change of status, because figures change with every report.
+    /// Stores the peers' reports. Subscribers wake only for a change of status, because figures
+    /// change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status = |(node, peer): (&NodeId, &PeerState)| {
             (
@@ -229,7 +231,8 @@ impl Cluster {
     }
 }
 
-/// How many more machines can fail before a request does, if the nodes in `there` are up. `None` if no data is placed.
+/// How many more machines can fail before a request does, if the nodes in `there` are up. `None` if
+/// no data is placed.
 pub fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
     survives::survives(&state.layout, there, &state.user_numbers())
         .strict

@@ -80,7 +80,8 @@ pub trait Wire: Send + Sync + 'static {
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn heard_ago(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to connect to a member for requests. It may still hear from that member.
+    /// Whether this node has failed to connect to a member for requests. It may still hear from
+    /// that member.
     fn is_down(&self, to: NodeId) -> bool;
 
     /// Bytes queued for all members.
@@ -119,8 +120,8 @@ pub struct View {
 }
 
 impl View {
-    /// A leader can die after it has told only one node of a change. The others then lack it until the next election, so
-    /// requests must not wait for a change that concerns no data.
+    /// A leader can die after it has told only one node of a change. The others then lack it until
+    /// the next election, so requests must not wait for a change that concerns no data.
     pub fn following(&self, index: u64, state: Arc<State>) -> Self {
         let mut old = State {
             audit: state.audit.clone(),
@@ -212,8 +213,9 @@ impl View {
         }
     }
 
-    /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so that a second site
-    /// recognises a retry. A bucket that began with its id keeps that, or a retry would count twice.
+    /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so
+    /// that a second site recognises a retry. A bucket that began with its id keeps that, or a
+    /// retry would count twice.
     pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),
@@ -230,7 +232,8 @@ impl View {
         Ok(self.state.check_takes_values(bucket)?)
     }
 
-    /// Refuses a client's write to a register or queue, or to a mirror's bucket, where a later run would undo it.
+    /// Refuses a client's write to a register or queue, or to a mirror's bucket, where a later run
+    /// would undo it.
     pub fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
         self.check_takes_values(bucket)?;
         let Some(source) = self.mirrors.get(bucket) else {
@@ -252,7 +255,8 @@ impl View {
         self.state.layout.assignment(partition)
     }
 
-    /// Whether these nodes could acknowledge a write to some key of a bucket without any other node.
+    /// Whether these nodes could acknowledge a write to some key of a bucket without any other
+    /// node.
     pub fn can_write_alone(&self, numbers: BucketNumbers, nodes: &[NodeId]) -> bool {
         let mut quorums = self
             .state
@@ -279,7 +283,8 @@ impl View {
             })
     }
 
-    /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a file bucket.
+    /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a
+    /// file bucket.
     pub fn named(&self, name: &str) -> Result<&Bucket, NodeError> {
         let bucket = self.of_any_kind(name)?;
         bucket.check_holds_values(name)?;

@@ -61,8 +61,8 @@ impl Control {
         name: &str,
         mut options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // Unset options must keep the newest definition's values, not those of a stale copy. Without a leader the
-        // change would fail anyway.
+        // Unset options must keep the newest definition's values, not those of a stale copy.
+        // Without a leader the change would fail anyway.
         self.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
@@ -98,7 +98,8 @@ impl Control {
     }
 }
 
-/// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set them too.
+/// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set
+/// them too.
 pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n.filter(|n| *n != old.n) {
         let majority = n / 2 + 1;

@@ -1,6 +1,6 @@
-//! Coalesces queries for the control leader's progress. One runs at a time. Requests that arrive meanwhile share the next
-//! one, because the running one may be too old for them. So a flood of unknown names causes no flood of queries, yet no
-//! request is answered without one.
+//! Coalesces queries for the control leader's progress. One runs at a time. Requests that arrive
+//! meanwhile share the next one, because the running one may be too old for them. So a flood of
+//! unknown names causes no flood of queries, yet no request is answered without one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,8 +14,9 @@ pub(crate) struct CatchUps {
 }
 
 impl CatchUps {
-    /// Returns once a query that started after this call has finished, successfully or not. An older query may predate
-    /// the change that the caller looks for. Runs `ask` unless another caller has run such a query.
+    /// Returns once a query that started after this call has finished, successfully or not. An
+    /// older query may predate the change that the caller looks for. Runs `ask` unless another
+    /// caller has run such a query.
     pub(crate) async fn after_now(&self, ask: impl Future<Output = ()>) {
         let begun = self.begun.load(Ordering::Acquire);
         let mut ended = self.ended.lock().await;

@@ -1,6 +1,6 @@
-//! Requires contact with the control group for actions of operators and admins. So a revoked token cannot take those actions
-//! on a node that is cut off. The machine's owner is exempt. All other requests work without contact, unless the
-//! node is no longer a member.
+//! Requires contact with the control group for actions of operators and admins. So a revoked token
+//! cannot take those actions on a node that is cut off. The machine's owner is exempt. All other
+//! requests work without contact, unless the node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use ringfort_base::time::{self, BootTime};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
-/// A node without contact with the control group for longer than this refuses operator and admin actions. So a revoked
-/// token allows them for at most this long.
+/// A node without contact with the control group for longer than this refuses operator and admin
+/// actions. So a revoked token allows them for at most this long.
 const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
-/// How long such a request waits for contact. It is about the length of an election, so that an election does not
-/// refuse operators, and a refusal still comes within two seconds.
+/// How long such a request waits for contact. It is about the length of an election, so that an
+/// election does not refuse operators, and a refusal still comes within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.
@@ -43,11 +43,13 @@ fn goes_without(caller: &Caller, need: Need) -> bool {
 }
 
 impl Control {
-    /// The time since the last contact with the control group, or since the start if there was none. This node's copy
-    /// of tokens and users may be that old. `None` if the contact is recent enough.
+    /// The time since the last contact with the control group, or since the start if there was
+    /// none. This node's copy of tokens and users may be that old. `None` if the contact is recent
+    /// enough.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        // Every request calls this, so a recent contact is cached. This clock keeps running during a suspend.
+        // Every request calls this, so a recent contact is cached. This clock keeps running during
+        // a suspend.
         let now = BootTime::now();
         if now < BootTime::from_millis(self.contact_until_ms.load(Ordering::Relaxed)) {
             return None;
@@ -69,9 +71,9 @@ impl Control {
         }
     }
 
-    /// Waits briefly for contact if the action needs it, because an election may be in progress, and longer while
-    /// large entries arrive. Fails with [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will
-    /// never return.
+    /// Waits briefly for contact if the action needs it, because an election may be in progress,
+    /// and longer while large entries arrive. Fails with [`NodeError::NoContact`], or with
+    /// [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;

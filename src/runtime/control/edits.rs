@@ -1,5 +1,5 @@
-//! Records manual edits of values in the audit log, so that a key's page can show who made them. Writes by devices are
-//! too frequent to audit.
+//! Records manual edits of values in the audit log, so that a key's page can show who made them.
+//! Writes by devices are too frequent to audit.
 
 use crate::caller::Caller;
 use crate::control::Control;
@@ -26,7 +26,8 @@ pub struct Edit {
 }
 
 impl Control {
-    /// Records an edit that has been made. Without a control majority it is only logged, so that data stays editable.
+    /// Records an edit that has been made. Without a control majority it is only logged, so that
+    /// data stays editable.
     pub async fn audit_manual_change(
         &self,
         caller: &Caller,
@@ -71,7 +72,8 @@ impl Control {
         })
     }
 
-    /// The audit names a key by its hash, because keys may contain personal data and many people read the audit.
+    /// The audit names a key by its hash, because keys may contain personal data and many people
+    /// read the audit.
     fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
         Some(ring::hash_of(
             self.view().of_any_kind(bucket).ok()?.id,

@@ -1,5 +1,6 @@
-//! Lets months pass for a test. A node distrusts a wall clock that moves alone, and would remove nothing for days. So
-//! this drill also moves the boot time that the wall clock is compared with. Timeouts and leases keep their real clock.
+//! Lets months pass for a test. A node distrusts a wall clock that moves alone, and would remove
+//! nothing for days. So this drill also moves the boot time that the wall clock is compared with.
+//! Timeouts and leases keep their real clock.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Causes real failures of the process or a part of it, to exercise reporting and takeover. `WORD@NODE` addresses one
-//! node, and `WORD` every node that reads the file.
+//! Causes real failures of the process or a part of it, to exercise reporting and takeover.
+//! `WORD@NODE` addresses one node, and `WORD` every node that reads the file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,8 +58,8 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Ignores the words that are already in the file, which were meant for the previous process. `exit1-always` is the
-    /// exception.
+    /// Ignores the words that are already in the file, which were meant for the previous process.
+    /// `exit1-always` is the exception.
     pub(super) fn begin(text: &str, node: NodeId) -> Self {
         let mut seen = named(text, node);
         seen.remove(&Failure::Loop);

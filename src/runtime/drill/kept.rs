@@ -1,5 +1,5 @@
-//! A task panics while the drill file says `panic-kept`. This exercises task restarts, and the takeover when they do
-//! not help.
+//! A task panics while the drill file says `panic-kept`. This exercises task restarts, and the
+//! takeover when they do not help.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,5 @@
-//! Turns parts off while the drill file says so, to show their cost and the effect of their absence. `no-box` stops the
-//! black box, and `no-seats` the choice of voters.
+//! Turns parts off while the drill file says so, to show their cost and the effect of their
+//! absence. `no-box` stops the black box, and `no-seats` the choice of voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

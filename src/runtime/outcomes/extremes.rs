@@ -1,4 +1,5 @@
-//! Keeps the slowest requests and the busiest keys of this machine. Each list covers its current period and the one before.
+//! Keeps the slowest requests and the busiest keys of this machine. Each list covers its current
+//! period and the one before.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,8 @@ const SLOW_US_MIN: u64 = 10_000;
 /// One request in this many is sampled for its key.
 const SAMPLED: u64 = 64;
 
-/// Keys that are counted. Any key with a hundredth of the requests is among them (Misra and Gries, 1982).
+/// Keys that are counted. Any key with a hundredth of the requests is among them (Misra and Gries,
+/// 1982).
 const KEYS_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -54,7 +56,8 @@ pub struct Extremes {
     keys: Mutex<[BTreeMap<BusyKey, u64>; 2]>,
 }
 
-/// Whether a request is sampled, by a number that varies at random, such as the nanoseconds that it took.
+/// Whether a request is sampled, by a number that varies at random, such as the nanoseconds that it
+/// took.
 #[inline]
 pub fn is_sampled(number: u64) -> bool {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLED
@@ -127,7 +130,8 @@ impl Extremes {
         self.slow.lock().concat()
     }
 
-    /// Keys with an estimate of their requests. A key may come twice. One that was sampled once is left out.
+    /// Keys with an estimate of their requests. A key may come twice. One that was sampled once is
+    /// left out.
     pub fn busiest(&self) -> Vec<(BusyKey, u64)> {
         let periods = self.keys.lock();
         let repeated = periods.iter().flatten().filter(|(_, count)| **count > 1);

@@ -1,5 +1,5 @@
-//! How sinks, sources, tasks, the app, the site link and single sign-on reach their servers: through the site's proxy, and
-//! with its authorities.
+//! How sinks, sources, tasks, the app, the site link and single sign-on reach their servers:
+//! through the site's proxy, and with its authorities.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -27,7 +27,8 @@ pub struct MailOptions {
     pub authorities: Option<String>,
     /// Whether the cluster has a `mail_ca` that this machine must not use.
     ignores_authorities: bool,
-    /// Whether to send a mail each Monday even if nothing is wrong. Its absence then shows that mail is broken.
+    /// Whether to send a mail each Monday even if nothing is wrong. Its absence then shows that
+    /// mail is broken.
     pub is_weekly: bool,
     /// The name with which this machine greets the relay.
     pub host: String,
@@ -113,7 +114,8 @@ pub fn check(key: &str, value: &str) -> Result<(), String> {
 
 impl MailOptions {
     pub fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
-        // The owner's password goes only to the owner's relay: an admin must not get it by naming another one.
+        // The owner's password goes only to the owner's relay: an admin must not get it by naming
+        // another one.
         let file = config
             .named("mail_password_file")
             .filter(|_| !config.is_of_cluster(MAIL_SERVER));
@@ -159,7 +161,8 @@ impl MailOptions {
         }
     }
 
-    /// The same relay with the recipients of bundles. A site without a support address sends them to `mail_to`.
+    /// The same relay with the recipients of bundles. A site without a support address sends them
+    /// to `mail_to`.
     pub fn for_bundles(&self, support: &Support) -> Option<Self> {
         let to = if support.mail.is_empty() {
             &self.to

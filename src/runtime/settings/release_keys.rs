@@ -1,4 +1,5 @@
-//! The public keys whose releases this machine accepts: the built-in ones, and those in `update_keys`.
+//! The public keys whose releases this machine accepts: the built-in ones, and those in
+//! `update_keys`.
 
 use std::path::Path;
 

@@ -47,7 +47,8 @@ impl S3Folder {
         self.access_key.is_some() && self.secret.is_some()
     }
 
-    /// Equal on machines that have the same settings. It depends on the secret, so only peers may see it.
+    /// Equal on machines that have the same settings. It depends on the secret, so only peers may
+    /// see it.
     pub fn fingerprint(&self) -> u64 {
         let access_key = self.access_key.as_deref().unwrap_or_default();
         let secret = self.secret.as_ref().map_or("", Secret::reveal);

@@ -1,5 +1,5 @@
-//! Binds each hidden secret to the relay, proxy and authority that it was set with. Otherwise an admin could read it by
-//! naming one of their own. The owner of a machine can read its disk anyway.
+//! Binds each hidden secret to the relay, proxy and authority that it was set with. Otherwise an
+//! admin could read it by naming one of their own. The owner of a machine can read its disk anyway.
 
 use ringfort_base::redact;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
@@ -59,7 +59,8 @@ pub fn dropped_passwords(
     dropped
 }
 
-/// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.
+/// Whether these changes must also remove the mail password. The relay that it was set for may be
+/// in a machine's file.
 fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
     let moves = !is_owner
         && [MAIL_SERVER, "mail_ca"]

@@ -71,8 +71,9 @@ fn unknown(key: &str) -> NodeError {
     Reason::NotFound.because(shared::why_not_shared(key)).into()
 }
 
-/// The settings that a backup may hold: no password, and no address with a secret in it. Nor the hub, because a copy
-/// must not pass for the site, nor the update window, because it does not know which versions were rolled back.
+/// The settings that a backup may hold: no password, and no address with a secret in it. Nor the
+/// hub, because a copy must not pass for the site, nor the update window, because it does not know
+/// which versions were rolled back.
 pub fn for_backup(state: &State) -> BTreeMap<String, String> {
     let all = state
         .sections
@@ -156,8 +157,8 @@ impl Configuration {
         locks.collect()
     }
 
-    /// Changes several settings at once. An empty value removes a setting. Nothing changes if any key or value is
-    /// invalid, or needs the owner and the caller is not.
+    /// Changes several settings at once. An empty value removes a setting. Nothing changes if any
+    /// key or value is invalid, or needs the owner and the caller is not.
     pub async fn set(
         &self,
         caller: &Caller,
@@ -272,7 +273,8 @@ impl Configuration {
             !caller.may(Need::Owner)
                 && secrets::revealed(&state.sections.settings, &change).is_some()
         };
-        // The restore may be reading from that storage, and an unset folder or region is part of its address.
+        // The restore may be reading from that storage, and an unset folder or region is part of
+        // its address.
         let has_s3 = state.sections.settings.contains_key(S3_URL);
 
         for (key, value) in saved {

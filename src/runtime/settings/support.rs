@@ -11,7 +11,8 @@ use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_store::data_dir;
 
-/// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control state.
+/// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control
+/// state.
 const KEY_FILE: &str = "identity/support_key";
 
 #[derive(Debug, Clone, Default)]

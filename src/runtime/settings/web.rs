@@ -47,7 +47,8 @@ impl WebSettings {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
 
-    /// Checks that the console's cookie reaches the pages, and that their scripts do not reach the console.
+    /// Checks that the console's cookie reaches the pages, and that their scripts do not reach the
+    /// console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
         let origin = |url: &String| {
             Vec::from_iter(url.split('/').take(3))

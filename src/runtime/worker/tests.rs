@@ -1,4 +1,5 @@
-//! Tests of failing tasks. Each test uses its own task name, because the whole process shares one task list.
+//! Tests of failing tasks. Each test uses its own task name, because the whole process shares one
+//! task list.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

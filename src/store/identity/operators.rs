@@ -1,6 +1,7 @@
-//! `identity/operators` holds the names, scopes and password hashes of operators, for signing in when the control state
-//! is unavailable. The worker writes it on every change, and the rescue console reads it. It is only an emergency copy
-//! and misses changes made while this node was down. It holds no sessions, tokens or devices.
+//! `identity/operators` holds the names, scopes and password hashes of operators, for signing in
+//! when the control state is unavailable. The worker writes it on every change, and the rescue
+//! console reads it. It is only an emergency copy and misses changes made while this node was down.
+//! It holds no sessions, tokens or devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;

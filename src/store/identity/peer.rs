@@ -1,6 +1,6 @@
-//! The certificate that a node presents to other nodes. It names the cluster and the node. It is valid for client
-//! authentication only, so it and the server certificate cannot stand in for each other. It does not expire, because
-//! membership decides whether a node is accepted.
+//! The certificate that a node presents to other nodes. It names the cluster and the node. It is
+//! valid for client authentication only, so it and the server certificate cannot stand in for each
+//! other. It does not expire, because membership decides whether a node is accepted.
 
 use std::path::Path;
 
@@ -28,7 +28,8 @@ pub struct PeerFiles {
     pub key: Redacted<String>,
 }
 
-/// Reads this node's credentials. A certificate that does not name this node is reissued for the same key.
+/// Reads this node's credentials. A certificate that does not name this node is reissued for the
+/// same key.
 pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     check(dir)?;
     let path = dir.join(CERTIFICATE_FILE);

@@ -1,4 +1,5 @@
-//! The file `identity/removed` marks a node that is no longer in its cluster. It holds the reason as text.
+//! The file `identity/removed` marks a node that is no longer in its cluster. It holds the reason
+//! as text.
 
 use std::path::Path;
 use std::{fs, io};
@@ -14,8 +15,8 @@ pub fn reason(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }
 
-/// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk. Safe to
-/// retry.
+/// Deletes the authority's key and marks the node. The key goes first, because that also works on a
+/// full disk. Safe to retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
     [
         AUTHORITY_KEY_FILE,

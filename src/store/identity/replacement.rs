@@ -6,8 +6,9 @@
 //! | switch | new | | the old certificate |
 //! | finish | new | | |
 //!
-//! A switch changes several files. It writes them beside the old ones, and is decided when both extra files exist.
-//! [`settled`] completes it by renaming, so a full disk cannot keep a node from starting.
+//! A switch changes several files. It writes them beside the old ones, and is decided when both
+//! extra files exist. [`settled`] completes it by renaming, so a full disk cannot keep a node from
+//! starting.
 
 use std::path::Path;
 use std::{fs, io};
@@ -82,13 +83,15 @@ pub fn other(dir: &Path) -> Result<Option<String>, IdentityError> {
         .or(read(dir, NEW_FILE)?.map(|both| key_and_certificate(&both).1.to_owned())))
 }
 
-/// Whether this is, or was, the authority of this node's cluster. A container keeps starting with its first join token.
+/// Whether this is, or was, the authority of this node's cluster. A container keeps starting with
+/// its first join token.
 pub fn is_or_was(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
     let was = read(dir, FORMER_FILE)?.is_some_and(|all| all.contains(&codec::hex(&authority)));
     Ok(was || sha256(&server::authority(dir)?) == Some(authority))
 }
 
-/// Makes a new authority, unless an attempt with an unknown outcome has left one. Returns its SHA-256.
+/// Makes a new authority, unless an attempt with an unknown outcome has left one. Returns its
+/// SHA-256.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
     let _settled = settled(dir)?;
     if let Some(left) = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) {
@@ -113,7 +116,8 @@ pub fn receive(dir: &Path, both: &str) -> Result<(), IdentityError> {
 }
 
 fn write_new(dir: &Path, both: &str) -> Result<(), IdentityError> {
-    // A directory from a snapshot may have missed the last finish, and the two files together would mean a switch.
+    // A directory from a snapshot may have missed the last finish, and the two files together would
+    // mean a switch.
     forget(dir, OLD_FILE)?;
     write_text(dir.join(NEW_FILE), both)
 }
@@ -131,7 +135,8 @@ pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>,
         .map(Redacted::new))
 }
 
-/// Does a step. Returns false, and changes nothing, if this node must first [`receive`] the authority.
+/// Does a step. Returns false, and changes nothing, if this node must first [`receive`] the
+/// authority.
 pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, IdentityError> {
     let _settled = settled(dir)?;
     let current = server::authority(dir)?;
@@ -152,7 +157,8 @@ pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, Id
     Ok(true)
 }
 
-/// Completes a switch that a crash or an error has interrupted. No other begins while the result lives.
+/// Completes a switch that a crash or an error has interrupted. No other begins while the result
+/// lives.
 pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
     let alone = SWITCHING.lock();
     complete(dir).map(|()| alone)

@@ -1,6 +1,7 @@
-//! The certificate that this node presents to devices, programs and browsers, issued by the cluster's authority.
-//! `server.pem` holds the key, the certificate and the authority, so that they are replaced atomically. The chain
-//! includes the authority so that a client can verify it by its fingerprint alone (`ringfort ca fetch`).
+//! The certificate that this node presents to devices, programs and browsers, issued by the
+//! cluster's authority. `server.pem` holds the key, the certificate and the authority, so that they
+//! are replaced atomically. The chain includes the authority so that a client can verify it by its
+//! fingerprint alone (`ringfort ca fetch`).
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -41,8 +42,9 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     }
 }
 
-/// The addresses that a certificate repeats as DNS names, because Mbed TLS 2 looks for an address only there. An IPv6
-/// address is not repeated: a DNS name with colons is malformed, and a strict client may reject the whole certificate.
+/// The addresses that a certificate repeats as DNS names, because Mbed TLS 2 looks for an address
+/// only there. An IPv6 address is not repeated: a DNS name with colons is malformed, and a strict
+/// client may reject the whole certificate.
 fn repeated(names: &[String]) -> impl Iterator<Item = &String> {
     names.iter().filter(|name| name.parse::<Ipv4Addr>().is_ok())
 }
@@ -58,8 +60,8 @@ pub fn is_for(der: &[u8], names: &[String]) -> bool {
     found == wanted
 }
 
-/// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`] would. After an
-/// error the previous one remains.
+/// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`]
+/// would. After an error the previous one remains.
 pub fn issue(
     dir: &Path,
     who: &Identity,

@@ -1,5 +1,6 @@
-//! Reads the intact data blocks of a damaged table. It needs neither the table's block index nor its trailer: the data blocks
-//! come first in the file, in key order, and each has a header with its length and checksum.
+//! Reads the intact data blocks of a damaged table. It needs neither the table's block index nor
+//! its trailer: the data blocks come first in the file, in key order, and each has a header with
+//! its length and checksum.
 
 use std::fs::File;
 use std::io;
@@ -74,8 +75,9 @@ fn find_next_header(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
-    // Only the table's metadata names the compression, and it may be lost. A plain block begins with the type of its first
-    // entry, which is below 16. LZ4 begins with a token whose upper four bits count at least one literal.
+    // Only the table's metadata names the compression, and it may be lost. A plain block begins
+    // with the type of its first entry, which is below 16. LZ4 begins with a token whose upper four
+    // bits count at least one literal.
     let first_byte = *block.get(Header::serialized_len())?;
     let compression = if first_byte < 16 {
         CompressionType::None

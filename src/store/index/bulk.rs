@@ -1,5 +1,6 @@
-//! Reads large objects through a small cache of their own. In the main cache one download would replace the filters that
-//! every other read needs. lsm-tree caches each block that it loads, so each table is opened a second time with that cache.
+//! Reads large objects through a small cache of their own. In the main cache one download would
+//! replace the filters that every other read needs. lsm-tree caches each block that it loads, so
+//! each table is opened a second time with that cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +53,8 @@ impl BulkReader {
         if let Some(reopened) = self.reopened.lock().get(&table.id()) {
             return Ok(reopened.clone());
         }
-        // With the tree's descriptors, a deleted table's file is closed although the map below still has the table.
+        // With the tree's descriptors, a deleted table's file is closed although the map below
+        // still has the table.
         let descriptors = view.tree.tree_config().descriptor_table.clone();
         let path = table.path.to_path_buf();
         let cache = Arc::clone(&self.cache);

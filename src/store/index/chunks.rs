@@ -1,9 +1,13 @@
-//! The storage index: an LSM tree in which the large objects of selected buckets are replaced by pointers into
-//! append-only files. Compactions then move only a few bytes per chunk (ADR 45; Lu 2016, "WiscKey").
+//! The storage index: an LSM tree in which the large objects of selected buckets are replaced by
+//! pointers into append-only files. Compactions then move only a few bytes per chunk (ADR 45; Lu
+//! 2016, "WiscKey").
 //!
-//! - The files are synced before a memtable is sealed, so no table points to bytes that a crash can lose.
-//! - A file is deleted only after the changes that removed its last pointer are flushed, and no snapshot holds it.
-//! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space of old ones.
+//! - The files are synced before a memtable is sealed, so no table points to bytes that a crash can
+//!   lose.
+//! - A file is deleted only after the changes that removed its last pointer are flushed, and no
+//!   snapshot holds it.
+//! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space
+//!   of old ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -27,7 +31,8 @@ pub(super) mod files;
 #[cfg(test)]
 mod tests;
 
-/// The smallest object that is stored in a chunk file. Smaller objects stay in the tree, where they share blocks.
+/// The smallest object that is stored in a chunk file. Smaller objects stay in the tree, where they
+/// share blocks.
 const LARGE_OBJECT_BYTES_MIN: usize = 4096;
 
 pub struct ChunkedIndex {
@@ -41,13 +46,15 @@ struct Writer {
     appender: Appender,
     /// The buckets whose large objects go into files.
     buckets: BTreeMap<BucketId, Backlog>,
-    /// The bytes in chunk files that the last batch made obsolete. They are subtracted from the tree's garbage count.
+    /// The bytes in chunk files that the last batch made obsolete. They are subtracted from the
+    /// tree's garbage count.
     replaced_bytes: u64,
-    /// Files to which only outdated tables point. They move to `sealed_obsolete` when the memtable is next sealed, and
-    /// are deleted after that memtable is flushed.
+    /// Files to which only outdated tables point. They move to `sealed_obsolete` when the memtable
+    /// is next sealed, and are deleted after that memtable is flushed.
     obsolete: Vec<FileId>,
     sealed_obsolete: Vec<FileId>,
-    /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this error.
+    /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this
+    /// error.
     failure: Option<IndexError>,
 }
 
@@ -55,12 +62,14 @@ struct Writer {
 #[derive(Default)]
 struct Backlog {
     garbage_bytes: u64,
-    /// Whether a collection has scanned the bucket. False after startup, and while large objects may be in the tree.
+    /// Whether a collection has scanned the bucket. False after startup, and while large objects
+    /// may be in the tree.
     is_measured: bool,
 }
 
 impl ChunkedIndex {
-    /// Opens the chunk files in `dir`. The directory is created only when the first file is written.
+    /// Opens the chunk files in `dir`. The directory is created only when the first file is
+    /// written.
     pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
         tree.expect_salvage();
         let files = ChunkFiles::open(dir)?;
@@ -106,7 +115,8 @@ impl ChunkedIndex {
         self.tree.finish_salvage(salvage)
     }
 
-    /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was removed meanwhile.
+    /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was
+    /// removed meanwhile.
     fn resolve(
         &self,
         key: &[u8],
@@ -129,8 +139,8 @@ impl ChunkedIndex {
         Ok(Some(stored))
     }
 
-    /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the object itself, or `None`
-    /// for a deletion.
+    /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the
+    /// object itself, or `None` for a deletion.
     fn offload_if_large(
         &self,
         writer: &mut Writer,
@@ -158,8 +168,8 @@ impl ChunkedIndex {
         };
         match writer.appender.append(&self.files, bucket, large) {
             Ok(pointer) => Some(pointer.encode(key)),
-            // Keep the object in the tree, because a full disk must not stop the index before its next flush. If the
-            // error persists, the next collection reports it.
+            // Keep the object in the tree, because a full disk must not stop the index before its
+            // next flush. If the error persists, the next collection reports it.
             Err(error) => {
                 tracing::debug!(%error, "a chunk stays in the tree");
                 backlog.is_measured = false;

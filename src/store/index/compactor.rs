@@ -1,7 +1,9 @@
-//! The thread that writes the tables of the index: it flushes memtables, compacts, and reclaims space. It replaces fjall's
-//! worker, which compacts without regard to free space and ends at the first full disk.
+//! The thread that writes the tables of the index: it flushes memtables, compacts, and reclaims
+//! space. It replaces fjall's worker, which compacts without regard to free space and ends at the
+//! first full disk.
 //!
-//! A merge that meets a damaged table only suspends the merges. Flushes go on until that table is replaced.
+//! A merge that meets a damaged table only suspends the merges. Flushes go on until that table is
+//! replaced.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use ringfort_base::time;
 
 /// A pass waits this long after its cause, because more removals often follow.
 const PASS_DELAY: Duration = Duration::from_secs(1);
-/// A paced step, and a pass that freed nothing, are followed by a rest of this many times their work.
+/// A paced step, and a pass that freed nothing, are followed by a rest of this many times their
+/// work.
 const REST_FACTOR: u32 = 20;
 /// A pass that has worked for so long rests after each step, unless space is short.
 const UNPACED_WORK: Duration = Duration::from_secs(10);
@@ -94,7 +97,8 @@ impl Compactor {
         self.shared.state.lock().damage.clone()
     }
 
-    /// Waits for the current merge. No other begins before the result is dropped and [`Self::resume_merges`] is called.
+    /// Waits for the current merge. No other begins before the result is dropped and
+    /// [`Self::resume_merges`] is called.
     pub(super) fn suspend_merges(&self, cause: IndexError) -> MutexGuard<'_, ()> {
         self.shared.state.lock().damage.get_or_insert(cause);
         self.shared.merging.lock()

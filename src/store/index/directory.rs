@@ -55,8 +55,9 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     })
 }
 
-/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first group that the journal replays, if
-/// that is known. Fails with `Corrupt` only if no table is left; [`replace_missing`] then begins an empty index.
+/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first group that
+/// the journal replays, if that is known. Fails with `Corrupt` only if no table is left;
+/// [`replace_missing`] then begins an empty index.
 pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
@@ -91,7 +92,8 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
     })
 }
 
-/// Begins an empty index in place of one that has no table left. Every key that it lacks counts as lost.
+/// Begins an empty index in place of one that has no table left. Every key that it lacks counts as
+/// lost.
 pub fn replace_missing(dir: &Path) -> Result<(), IndexError> {
     Gaps::open(dir)?.add(&[LostRange::everything(false)])?;
 
@@ -241,7 +243,8 @@ fn read_current_list(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifes
         .tables()
         .for_each(|listed| _ = unlisted.remove(&listed.id));
 
-    // A kill leaves unlisted tables too. They are unfinished, or were merged, or hold only what the journal replays.
+    // A kill leaves unlisted tables too. They are unfinished, or were merged, or hold only what the
+    // journal replays.
     let files = TableFiles::new(keyspace);
     let position_of = |id: TableId| {
         position_in(&[files.open_unlisted(id).ok()?])
@@ -298,8 +301,8 @@ pub struct DamagedTable {
 /// Called with each key and object of an examination.
 pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
-/// Checks the tables under `dir`, and visits every object if they are intact. Changes nothing. Fails with `Corrupt` if the
-/// list of tables is missing, damaged or outdated.
+/// Checks the tables under `dir`, and visits every object if they are intact. Changes nothing.
+/// Fails with `Corrupt` if the list of tables is missing, damaged or outdated.
 pub fn examine(
     dir: &Path,
     checkpoint: Option<u64>,
@@ -348,7 +351,8 @@ pub fn examine(
     })
 }
 
-/// Salvages the tables under `dir`, and visits all that they hold. A chunk is visited as its pointer.
+/// Salvages the tables under `dir`, and visits all that they hold. A chunk is visited as its
+/// pointer.
 pub fn visit_salvaged(
     dir: &Path,
     checkpoint: Option<u64>,

@@ -1,12 +1,14 @@
-//! The index on fjall. Our own thread writes its tables (`compactor`), and reads and inserts go through a `view`.
+//! The index on fjall. Our own thread writes its tables (`compactor`), and reads and inserts go
+//! through a `view`.
 //!
-//! Every open discards fjall's own journal. Its records are already in tables or in our journal after the checkpoint,
-//! and in a test a flipped bit in it lost records silently. Only the tables count, and they detect every flip. Without
-//! a journal fjall restarts its sequence at 0, so we number the changes ourselves, above the highest number in the tables
-//! (ADR 5). All that uses undocumented parts of fjall, so its version is pinned.
+//! Every open discards fjall's own journal. Its records are already in tables or in our journal
+//! after the checkpoint, and in a test a flipped bit in it lost records silently. Only the tables
+//! count, and they detect every flip. Without a journal fjall restarts its sequence at 0, so we
+//! number the changes ourselves, above the highest number in the tables (ADR 5). All that uses
+//! undocumented parts of fjall, so its version is pinned.
 //!
-//! A keyspace's list of tables is trusted only if its checksum matches. If a list or keyspace is missing, fjall creates
-//! an empty one and deletes the tables that no list names.
+//! A keyspace's list of tables is trusted only if its checksum matches. If a list or keyspace is
+//! missing, fjall creates an empty one and deletes the tables that no list names.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -54,10 +56,12 @@ pub(super) const VERSION_FILE: &str = "version";
 const SHARED_BYTES_MIN: usize = 32 * 1024;
 /// The polling interval for flushes, because fjall offers no notification.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
-/// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are fjall's own limits.
+/// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are
+/// fjall's own limits.
 const SEALED_MAX: usize = 4;
 pub(super) const UNORDERED_MAX: usize = 20;
-/// The limit of runs while merges wait for a salvage. The list of tables has one byte for their number.
+/// The limit of runs while merges wait for a salvage. The list of tables has one byte for their
+/// number.
 const UNORDERED_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
@@ -98,8 +102,8 @@ impl PreparedSalvage<'_> {
 }
 
 impl FjallIndex {
-    /// Creates an empty index in a directory that must not exist. A failure may leave files that block the next
-    /// attempt.
+    /// Creates an empty index in a directory that must not exist. A failure may leave files that
+    /// block the next attempt.
     pub fn create(dir: &Path) -> Result<Self, IndexError> {
         Self::create_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
     }
@@ -197,7 +201,8 @@ impl FjallIndex {
         self.is_salvaged.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a merge could not read its input. Merges then wait for a salvage, or for [`Self::resume_merges`].
+    /// Whether a merge could not read its input. Merges then wait for a salvage, or for
+    /// [`Self::resume_merges`].
     pub(super) fn are_merges_suspended(&self) -> bool {
         self.compactor.damage().is_some()
     }
@@ -206,7 +211,8 @@ impl FjallIndex {
         self.compactor.resume_merges();
     }
 
-    /// Copies what is readable of these tables, while reads, writes and flushes go on. Merges stay suspended afterwards.
+    /// Copies what is readable of these tables, while reads, writes and flushes go on. Merges stay
+    /// suspended afterwards.
     pub(super) fn prepare_salvage(
         &self,
         damaged: &BTreeSet<TableId>,
@@ -235,8 +241,8 @@ impl FjallIndex {
         })
     }
 
-    /// Lists the replacements, and opens the tree again. Reads go on meanwhile. All changes must be flushed, and no other
-    /// may be applied. After an error the index takes no more changes.
+    /// Lists the replacements, and opens the tree again. Reads go on meanwhile. All changes must be
+    /// flushed, and no other may be applied. After an error the index takes no more changes.
     pub(super) fn finish_salvage(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
         self.compactor.stop();
         self.reopen_with(salvage)
@@ -268,7 +274,8 @@ impl FjallIndex {
         let (_, objects) =
             database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
 
-        // A scan may still hold a merged table of the old tree, which deletes its file by name when it is dropped.
+        // A scan may still hold a merged table of the old tree, which deletes its file by name when
+        // it is dropped.
         while objects.tree.next_table_id() < old.tree.next_table_id() {
             objects.tree.get_next_table_id();
         }
@@ -290,7 +297,8 @@ impl FjallIndex {
         self.is_full_at(memtable_bytes)
     }
 
-    /// Sealing takes the tree's lock, so the memtable grows a while longer if a merge is about to hold that.
+    /// Sealing takes the tree's lock, so the memtable grows a while longer if a merge is about to
+    /// hold that.
     fn is_full_at(&self, memtable_bytes: u64) -> bool {
         let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
         memtable_bytes
@@ -301,8 +309,9 @@ impl FjallIndex {
             }
     }
 
-    /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
-    /// write each change to its journal, which is never read. Returns the memtable that takes the next changes.
+    /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this
+    /// too, but they also write each change to its journal, which is never read. Returns the
+    /// memtable that takes the next changes.
     fn await_tables(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check()?;
@@ -326,8 +335,9 @@ impl FjallIndex {
         }
     }
 
-    /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it is durable. The
-    /// highest sequence in the tables does not, because a compaction drops removals, even the newest.
+    /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it
+    /// is durable. The highest sequence in the tables does not, because a compaction drops
+    /// removals, even the newest.
     fn poll_for_flush(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_count() > 0 {
             self.compactor.check()?;
@@ -466,7 +476,8 @@ impl Index for FjallIndex {
         visit_all(self.views.current().range(from, to).rev(), visit)
     }
 
-    /// Pins a single version of the tree. A snapshot of fjall would also keep every later memtable in memory.
+    /// Pins a single version of the tree. A snapshot of fjall would also keep every later memtable
+    /// in memory.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
         let view = self.views.current();
         let next = self.seqno.get();
@@ -549,7 +560,8 @@ impl Index for FjallIndex {
         bytes_of(self.views.current().tables())
     }
 
-    /// Asks the tree, and may wait for its lock: a view can name a list that the engine has just deleted.
+    /// Asks the tree, and may wait for its lock: a view can name a list that the engine has just
+    /// deleted.
     fn files(&self) -> Vec<PathBuf> {
         let _not_while_reopening = self.database.lock();
         let version = self.views.current().tree.current_version();
@@ -607,7 +619,8 @@ fn poisoned(text: String) -> String {
 )]
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
-        // The engine seeks to a table's trailer from the end, which fails so if the file is shorter than that.
+        // The engine seeks to a table's trailer from the end, which fails so if the file is shorter
+        // than that.
         lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::InvalidInput => {
             IndexError::Corrupt {
                 detail: format!("a table of the index is truncated: {error}"),

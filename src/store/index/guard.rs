@@ -1,5 +1,6 @@
-//! The filter that every compaction of the index runs through. It stops a compaction before the disk is full, drops
-//! replaced values while a single table is rewritten, and syncs the new tables before the engine locks the tree.
+//! The filter that every compaction of the index runs through. It stops a compaction before the
+//! disk is full, drops replaced values while a single table is rewritten, and syncs the new tables
+//! before the engine locks the tree.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +21,8 @@ use crate::space;
 
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
-/// A compaction checks free space each time it has written this much. A smaller one may use the margin.
+/// A compaction checks free space each time it has written this much. A smaller one may use the
+/// margin.
 const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
 /// See [`Filter::sync_output`]. Syncing a finished table costs next to nothing.
 const SYNCED_FILES_MAX: usize = 8;
@@ -29,7 +31,8 @@ pub(super) struct Guard {
     dir: PathBuf,
     /// See [`Guard::dropping_keys_of`].
     newer: AssertUnwindSafe<Mutex<Vec<Table>>>,
-    /// Set when a merge has read all its input. The engine then locks the tree until the result is listed.
+    /// Set when a merge has read all its input. The engine then locks the tree until the result is
+    /// listed.
     pub(super) is_finishing: Arc<AtomicBool>,
 }
 
@@ -55,7 +58,8 @@ impl Guard {
         )
     }
 
-    /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie above all of its input.
+    /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie
+    /// above all of its input.
     pub(super) fn dropping_keys_of<T>(&self, newer: Vec<Table>, compact: impl FnOnce() -> T) -> T {
         *self.newer.lock() = newer;
         let result = compact();

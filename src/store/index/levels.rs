@@ -1,5 +1,6 @@
-//! The operations that change the tables of the index: flush, compact, and rewrite one table. Only the compactor's thread
-//! calls them, so the levels do not change between a choice and its execution. Every step leaves a valid tree on disk.
+//! The operations that change the tables of the index: flush, compact, and rewrite one table. Only
+//! the compactor's thread calls them, so the levels do not change between a choice and its
+//! execution. Every step leaves a valid tree on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,8 @@ const LAST: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's own number of tables at which level 0 is compacted.
 const FLUSHED_TABLES_MAX: usize = 4;
-/// Level 0 is merged with itself until it has one part in so many of a merge with the next level, or this size.
+/// Level 0 is merged with itself until it has one part in so many of a merge with the next level,
+/// or this size.
 const FLUSHED_SHARE_MIN: u64 = 8;
 const FLUSHED_BYTES_ENOUGH: u64 = TABLE_BYTES / 2;
 /// The largest input of a merge that we choose.
@@ -83,7 +85,8 @@ impl Levels {
             .collect()
     }
 
-    /// A table, and the tables that may hold newer entries for its keys. `None` if it was compacted.
+    /// A table, and the tables that may hold newer entries for its keys. `None` if it was
+    /// compacted.
     pub(super) fn with_newer(&self, id: TableId) -> Option<(Table, Vec<Table>)> {
         let mut newer = self.tables();
         newer.truncate(newer.iter().position(|table| table.id() == id)? + 1);
@@ -162,8 +165,8 @@ impl Levels {
         self.if_room(live_bytes, || self.with_flushes(merge))
     }
 
-    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level above it. Tables that
-    /// are flushed meanwhile stay in level 0.
+    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level
+    /// above it. Tables that are flushed meanwhile stay in level 0.
     pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<Outcome> {
         if self.level(0).is_empty() {
             return Ok(Outcome::NothingToDo);
@@ -178,10 +181,12 @@ impl Levels {
         }
     }
 
-    /// Rewrites one table without the values that newer tables replace or remove. Level 0 must be empty.
+    /// Rewrites one table without the values that newer tables replace or remove. Level 0 must be
+    /// empty.
     ///
-    /// The engine has no call for this, and its strategy trait cannot be implemented outside its crate. So we free the level
-    /// above the table, put a table with one of its keys there, and have the leveled strategy merge that one down.
+    /// The engine has no call for this, and its strategy trait cannot be implemented outside its
+    /// crate. So we free the level above the table, put a table with one of its keys there, and
+    /// have the leveled strategy merge that one down.
     pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<Outcome> {
         if self.sink_leftovers()? == Outcome::NoRoom {
             return Ok(Outcome::NoRoom);
@@ -223,8 +228,8 @@ impl Levels {
         })
     }
 
-    /// An interrupted `rewrite` leaves a level with a single entry. If such levels have used up all others, one of them takes
-    /// in the level above.
+    /// An interrupted `rewrite` leaves a level with a single entry. If such levels have used up all
+    /// others, one of them takes in the level above.
     fn sink_leftovers(&self) -> Result<Outcome> {
         let is_leftover = |level: &u8| matches!(&self.level(*level)[..], [table] if table.metadata.item_count == 1);
         match (2..LAST)
@@ -291,8 +296,9 @@ impl Levels {
         compacted
     }
 
-    /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a minute, and a checkpoint that waited for
-    /// it would stall the index. The merge must not write to level 0, where its output would hide the newer tables.
+    /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a
+    /// minute, and a checkpoint that waited for it would stall the index. The merge must not write
+    /// to level 0, where its output would hide the newer tables.
     pub(super) fn with_flushes<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
         thread::scope(|scope| {
             let (running, ended) = mpsc::sync_channel::<()>(0);
@@ -317,7 +323,8 @@ impl Levels {
         })
     }
 
-    /// Runs a compaction that is expected to write `bytes`. If it fails, its unfinished tables are removed.
+    /// Runs a compaction that is expected to write `bytes`. If it fails, its unfinished tables are
+    /// removed.
     fn if_room(&self, bytes: u64, compact: impl FnOnce() -> Result<()>) -> Result<Outcome> {
         if !self.guard.has_room(bytes) {
             return Ok(Outcome::NoRoom);
@@ -329,7 +336,8 @@ impl Levels {
 
         let version = self.tree.current_version();
         let dir = &self.tree.tree_config().path;
-        // The list on disk may name the new tables already. Then only the next open can tell what is needed.
+        // The list on disk may name the new tables already. Then only the next open can tell what
+        // is needed.
         if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
             return Err(error);
         }
@@ -347,9 +355,11 @@ impl Levels {
     }
 }
 
-/// A leveled strategy for which exactly one level is too large: the one with `above` used levels above it.
+/// A leveled strategy for which exactly one level is too large: the one with `above` used levels
+/// above it.
 fn overflowing_below(above: usize) -> Leveled {
-    // Each ratio gives a level's capacity relative to the level above. The first level may hold 255 tables.
+    // Each ratio gives a level's capacity relative to the level above. The first level may hold 255
+    // tables.
     let mut ratios = vec![10.0; above.saturating_sub(1)];
     ratios.extend([1e-20, 1e22, 10.0]);
     Leveled::default()

@@ -1,5 +1,5 @@
-//! Reads and writes lsm-tree's list of tables. The library opens a tree only if every listed table opens, and has no call
-//! to replace one table, so a salvage edits the list itself.
+//! Reads and writes lsm-tree's list of tables. The library opens a tree only if every listed table
+//! opens, and has no call to replace one table, so a salvage edits the list itself.
 //!
 //! ```text
 //! current  = list number u64 · XXH3-128 of the file v<list number> · 0          all little-endian
@@ -108,7 +108,8 @@ impl Manifest {
         }
     }
 
-    /// Makes this the list of the keyspace, atomically and durably. The next open deletes the tables that it leaves out.
+    /// Makes this the list of the keyspace, atomically and durably. The next open deletes the
+    /// tables that it leaves out.
     pub fn install(&self, keyspace: &Path) -> io::Result<()> {
         let number = numbered_files(keyspace, "v")?
             .last()
@@ -140,7 +141,8 @@ impl Manifest {
             }
         }
 
-        // The other sections describe a tree without blob files. A test compares them with those of the library.
+        // The other sections describe a tree without blob files. A test compares them with those of
+        // the library.
         let sections: [(&str, &[u8]); 8] = [
             ("format_version", &[3]),
             ("crate_version", b"3.1.14"),
@@ -221,8 +223,8 @@ pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
         ));
     };
 
-    // A damaged list changes about half the bits of its hash. A difference of one bit means that only the checksum is
-    // damaged.
+    // A damaged list changes about half the bits of its hash. A difference of one bit means that
+    // only the checksum is damaged.
     let list = read(&format!("v{number}"))?;
     if (xxh3_128(&list) ^ checksum).count_ones() > 1 {
         return Err(corrupt(keyspace, "its list of tables is damaged"));

@@ -1,7 +1,9 @@
-//! Gives an index of release 0.1.0 to 0.4.0 today's settings. Its filters and block indexes were not partitioned.
+//! Gives an index of release 0.1.0 to 0.4.0 today's settings. Its filters and block indexes were
+//! not partitioned.
 //!
-//! The other differences of those directories need no code of their own, because they are also repairs: a peer certificate
-//! without the node's name is reissued, outdated summaries are rebuilt, and the collector moves chunks out of the tree.
+//! The other differences of those directories need no code of their own, because they are also
+//! repairs: a peer certificate without the node's name is reissued, outdated summaries are rebuilt,
+//! and the collector moves chunks out of the tree.
 
 use std::fs::File;
 use std::io;
@@ -19,8 +21,9 @@ pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
         && stored.filter_block_partitioning_policy == wanted.filter_block_partitioning_policy
 }
 
-/// fjall stores the settings when it creates a keyspace, and has no call to change them. So the closed index swaps that record
-/// with the one of an empty database, in one step. Each table describes its own layout, and gets the new one when it is compacted.
+/// fjall stores the settings when it creates a keyspace, and has no call to change them. So the
+/// closed index swaps that record with the one of an empty database, in one step. Each table
+/// describes its own layout, and gets the new one when it is compacted.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
     let template = settings::create_template(dir)?;
     renameat_with(

@@ -1,6 +1,7 @@
-//! The entry by which the tables record how much of the journal they hold. It is the last change before each flush, so it
-//! becomes durable in the same step as the changes that it describes. With it, a start notices an index or a journal that
-//! was put back from an older copy, and a repair knows which groups must not be replayed.
+//! The entry by which the tables record how much of the journal they hold. It is the last change
+//! before each flush, so it becomes durable in the same step as the changes that it describes. With
+//! it, a start notices an index or a journal that was put back from an older copy, and a repair
+//! knows which groups must not be replayed.
 //!
 //! Its key is [`END_OF_KEYS`], which no scan includes.
 

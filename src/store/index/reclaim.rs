@@ -1,6 +1,7 @@
-//! Returns the disk space of removed and replaced values. The engine compacts only when writes fill a level, so on its own
-//! it would keep them for ever. A pass measures the garbage in each table, then rewrites the tables where that pays. It needs
-//! free space for the live part of one table only, and keeps no state on disk.
+//! Returns the disk space of removed and replaced values. The engine compacts only when writes fill
+//! a level, so on its own it would keep them for ever. A pass measures the garbage in each table,
+//! then rewrites the tables where that pays. It needs free space for the live part of one table
+//! only, and keeps no state on disk.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,11 @@
-//! Replaces damaged tables by tables with their readable entries, and reports the key ranges that were lost. It writes only
-//! new files. Nothing changes for readers until the caller installs the new list, so it can be interrupted and repeated.
+//! Replaces damaged tables by tables with their readable entries, and reports the key ranges that
+//! were lost. It writes only new files. Nothing changes for readers until the caller installs the
+//! new list, so it can be interrupted and repeated.
 //!
-//! A lost entry may have replaced one in an older table. If the damaged table's filter says that it had that key, the new
-//! table gets an empty value for it, which fails its checksum and so reads as damaged. Without a filter, the range is
-//! reported as one that [hides newer values](LostRange::hides_newer).
+//! A lost entry may have replaced one in an older table. If the damaged table's filter says that it
+//! had that key, the new table gets an empty value for it, which fails its checksum and so reads as
+//! damaged. Without a filter, the range is reported as one that [hides newer
+//! values](LostRange::hides_newer).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,7 +30,8 @@ const KEPT_TABLES_MAX: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostRange {
     pub keys: Range<Vec<u8>>,
-    /// Whether the values that are left in the range may be outdated. Otherwise only absent keys are in doubt.
+    /// Whether the values that are left in the range may be outdated. Otherwise only absent keys
+    /// are in doubt.
     pub hides_newer: bool,
 }
 
@@ -86,7 +89,8 @@ impl<'a> Salvage<'a> {
         self.clean_up_after(replaced)
     }
 
-    /// Merges all table files into a new last level, for a keyspace whose list is lost. Anything may be missing from it.
+    /// Merges all table files into a new last level, for a keyspace whose list is lost. Anything
+    /// may be missing from it.
     pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
         let merged = self.merge_all();
         self.clean_up_after(merged)
@@ -240,7 +244,8 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// The search for the next block after a damaged header could find a block that is only the content of a value.
+    /// The search for the next block after a damaged header could find a block that is only the
+    /// content of a value.
     fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return false;
@@ -253,7 +258,8 @@ impl Context<'_> {
         is_in_order && !self.table.is_some_and(is_unknown_to)
     }
 
-    /// Keeps the older values that a hole may have replaced from coming back. `None` if the hole held no key.
+    /// Keeps the older values that a hole may have replaced from coming back. `None` if the hole
+    /// held no key.
     fn cover_hole(
         &self,
         keys: Range<Vec<u8>>,

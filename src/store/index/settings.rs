@@ -9,10 +9,12 @@ use fjall::{Database, KeyspaceCreateOptions};
 
 use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
 
-/// The block cache takes one part in so many of the memory. It is there for filters and block indexes, which need about
-/// 2 MiB for a million small keys. Values come from the kernel's page cache, which takes all free memory.
+/// The block cache takes one part in so many of the memory. It is there for filters and block
+/// indexes, which need about 2 MiB for a million small keys. Values come from the kernel's page
+/// cache, which takes all free memory.
 const CACHE_SHARE: u64 = 512;
-/// A small machine gives a larger share, up to this size. Compactions push the filters out of its page cache.
+/// A small machine gives a larger share, up to this size. Compactions push the filters out of its
+/// page cache.
 const SMALL_CACHE_BYTES: u64 = 64 << 20;
 const SMALL_CACHE_SHARE: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
@@ -31,8 +33,9 @@ pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
         .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
-/// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of the cache admits, and each
-/// lookup would read it anew. Level 0 is no exception, because its tables can move down unchanged.
+/// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of
+/// the cache admits, and each lookup would read it anew. Level 0 is no exception, because its
+/// tables can move down unchanged.
 pub(super) fn wanted() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(MEMTABLE_NEVER_FULL)
@@ -41,15 +44,16 @@ pub(super) fn wanted() -> KeyspaceCreateOptions {
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
 }
 
-/// Replaces all files of a closed database but those of its keyspace. After an interruption it does not open, and this is
-/// repeated.
+/// Replaces all files of a closed database but those of its keyspace. After an interruption it does
+/// not open, and this is repeated.
 pub(super) fn recreate(dir: &Path) -> io::Result<()> {
     let template = create_template(dir)?;
     if dir.join(NAMES_DIR).exists() {
         fs::remove_dir_all(dir.join(NAMES_DIR))?;
     }
 
-    // The names come last, because without them fjall is never called. It would delete the keyspace as unknown.
+    // The names come last, because without them fjall is never called. It would delete the keyspace
+    // as unknown.
     for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template.join(name), &path)?;

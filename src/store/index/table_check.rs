@@ -1,5 +1,5 @@
-//! Compares a table's file with the checksum in the list of tables. A scan is no substitute: it skips the filters, and the
-//! block cache or the kernel's page cache may serve it for years.
+//! Compares a table's file with the checksum in the list of tables. A scan is no substitute: it
+//! skips the filters, and the block cache or the kernel's page cache may serve it for years.
 
 use std::fs::File;
 use std::io;
@@ -52,7 +52,8 @@ impl TableCheck {
         self.listed.id
     }
 
-    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` if the file is damaged.
+    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with
+    /// `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {

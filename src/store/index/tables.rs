@@ -1,5 +1,5 @@
-//! Opens and writes single tables without a tree. lsm-tree deletes unlisted tables when it opens a tree, so whatever examines
-//! or repairs a directory works on the files.
+//! Opens and writes single tables without a tree. lsm-tree deletes unlisted tables when it opens a
+//! tree, so whatever examines or repairs a directory works on the files.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -116,7 +116,8 @@ impl NewTable {
     }
 }
 
-/// The newest value of each key in these tables, in key order. Sequence numbers decide, so the tables may have any order.
+/// The newest value of each key in these tables, in key order. Sequence numbers decide, so the
+/// tables may have any order.
 pub(super) fn newest_values(
     tables: &[Table],
 ) -> impl Iterator<Item = Result<InternalValue, IndexError>> {

@@ -1,8 +1,9 @@
 //! The memtables and tables of a tree, for readers and for the thread that inserts.
 //!
-//! lsm-tree holds the write lock of its versions while it syncs the last table of a merge and the list of tables, and each
-//! of its own reads and inserts takes that lock. On a slow disk that would stop every request. So whoever changes the tree
-//! publishes a [`View`] afterwards, and nothing else takes the lock.
+//! lsm-tree holds the write lock of its versions while it syncs the last table of a merge and the
+//! list of tables, and each of its own reads and inserts takes that lock. On a slow disk that would
+//! stop every request. So whoever changes the tree publishes a [`View`] afterwards, and nothing
+//! else takes the lock.
 
 use std::sync::Arc;
 
@@ -13,12 +14,12 @@ use parking_lot::{Mutex, RwLock};
 /// The newest value of each key in a range.
 pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValue>>>;
 
-/// Takes the bounds, the first sequence number to ignore, and changes to apply on top. It is a closure because lsm-tree
-/// does not export the type of the version that it holds.
+/// Takes the bounds, the first sequence number to ignore, and changes to apply on top. It is a
+/// closure because lsm-tree does not export the type of the version that it holds.
 type Range = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
-/// The parts of a tree at one moment. It keeps their files from being deleted. Later inserts are visible until the active
-/// memtable is sealed.
+/// The parts of a tree at one moment. It keeps their files from being deleted. Later inserts are
+/// visible until the active memtable is sealed.
 pub(super) struct View {
     pub active: Arc<Memtable>,
     /// The newest first.
@@ -35,7 +36,8 @@ pub(super) struct View {
 impl View {
     /// `sealed` may include memtables that have been flushed.
     fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
-        // Counted before the tables are listed, so that a concurrent flush leaves its entries in at least one of them.
+        // Counted before the tables are listed, so that a concurrent flush leaves its entries in at
+        // least one of them.
         sealed.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
         let runs = version
@@ -98,7 +100,8 @@ impl View {
         (self.range)(from, to, SeqNo::MAX, None)
     }
 
-    /// Like [`Self::range`], without the changes from the sequence number `below` on, and with those of `on_top`.
+    /// Like [`Self::range`], without the changes from the sequence number `below` on, and with
+    /// those of `on_top`.
     pub fn range_at(&self, from: &[u8], to: &[u8], below: SeqNo, on_top: Arc<Memtable>) -> Entries {
         (self.range)(from, to, below, Some(on_top))
     }
@@ -128,7 +131,8 @@ impl View {
 /// Publishes the current [`View`] of a tree.
 pub(super) struct Views {
     current: RwLock<Arc<View>>,
-    /// Orders the publishers. Readers never take it, because its holder may wait for the tree's lock.
+    /// Orders the publishers. Readers never take it, because its holder may wait for the tree's
+    /// lock.
     publishing: Mutex<()>,
 }
 
@@ -151,7 +155,8 @@ impl Views {
         self.publish(View::of(&old.tree, old.sealed.clone()));
     }
 
-    /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at the same time.
+    /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at
+    /// the same time.
     pub fn rotate(&self) -> bool {
         let _turn = self.publishing.lock();
         let old = self.current();

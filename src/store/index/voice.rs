@@ -1,5 +1,5 @@
-//! Captures the storage engine's `log` output. The engine reports its first error only there; later calls just return
-//! "poisoned".
+//! Captures the storage engine's `log` output. The engine reports its first error only there; later
+//! calls just return "poisoned".
 
 use std::collections::BTreeMap;
 use std::sync::Once;
@@ -9,11 +9,13 @@ use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
 use ringfort_base::time;
 
-/// The engine logs each read of a damaged block, and a handoff retries that read until the block is repaired.
+/// The engine logs each read of a damaged block, and a handoff retries that read until the block is
+/// repaired.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 
-/// The crates that are captured. Others report errors in other ways, or log what remote clients can provoke.
+/// The crates that are captured. Others report errors in other ways, or log what remote clients can
+/// provoke.
 const SPEAKERS: [&str; 2] = ["fjall", "lsm_tree"];
 
 static VOICE: Voice = Voice::new();
@@ -108,7 +110,8 @@ mod tests {
         log::error!(target: "fjall", "an error");
         assert!(first_error().is_some());
 
-        // Other tests of this process cause engine errors too, so the order needs a logger of its own.
+        // Other tests of this process cause engine errors too, so the order needs a logger of its
+        // own.
         let voice = Voice::new();
         log::error!(logger: voice, target: "rustls::conn", "a stranger knocked");
         log::warn!(logger: voice, target: "fjall::compaction", "this takes long");

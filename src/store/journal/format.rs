@@ -76,8 +76,8 @@ pub fn record_bytes(len: usize) -> usize {
     RECORD_HEADER_BYTES + len
 }
 
-/// Encodes a group to be written at `at`, and returns the position after it in the same segment. Panics if the records
-/// exceed the size limit of a group.
+/// Encodes a group to be written at `at`, and returns the position after it in the same segment.
+/// Panics if the records exceed the size limit of a group.
 pub fn encode_group<'a>(
     tag: u64,
     at: Position,
@@ -122,7 +122,8 @@ pub fn encode_group<'a>(
 }
 
 fn to_u32(len: usize) -> u32 {
-    // The writer gathers at most GROUP_BYTES_MAX, or one record. A violation must not reach the disk.
+    // The writer gathers at most GROUP_BYTES_MAX, or one record. A violation must not reach the
+    // disk.
     u32::try_from(len)
         .ok()
         .filter(|len| *len as usize <= GROUP_BYTES_MAX + MERGED_BYTES_MAX)
@@ -186,8 +187,8 @@ pub struct Group<'a> {
     pub chain: [u8; 16],
 }
 
-/// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks its number and
-/// chain.
+/// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks
+/// its number and chain.
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let header = decode_header(tag, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;

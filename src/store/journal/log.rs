@@ -1,5 +1,5 @@
-//! The open journal: appends and syncs groups, rotates and purges segments, and updates the superblock. It starts no
-//! threads.
+//! The open journal: appends and syncs groups, rotates and purges segments, and updates the
+//! superblock. It starts no threads.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -16,7 +16,8 @@ pub struct Segment<F> {
     pub number: u64,
     /// In bytes.
     pub size: u64,
-    /// Later bytes are only reserved, so the first sync of each block there also writes the file system's metadata.
+    /// Later bytes are only reserved, so the first sync of each block there also writes the file
+    /// system's metadata.
     pub filled_to: u64,
     pub file: F,
 }
@@ -24,13 +25,14 @@ pub struct Segment<F> {
 /// How a new segment gets its zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fill {
-    /// Page by page. Larger pieces make the page cache keep large folios, and then every sync of a small group writes a
-    /// whole one: measured, four times the bytes.
+    /// Page by page. Larger pieces make the page cache keep large folios, and then every sync of a
+    /// small group writes a whole one: measured, four times the bytes.
     Pages,
-    /// The groups of a busy journal are as large as such a folio. Larger pieces halve the CPU time per segment, as reusing
-    /// old segments would.
+    /// The groups of a busy journal are as large as such a folio. Larger pieces halve the CPU time
+    /// per segment, as reusing old segments would.
     Folios,
-    /// The blocks are only reserved. For large groups, zeros would double the bytes written to save little.
+    /// The blocks are only reserved. For large groups, zeros would double the bytes written to save
+    /// little.
     Reserve,
 }
 
@@ -39,14 +41,16 @@ const FOLIO_BYTES: usize = 32 * 1024;
 
 /// A group with a chunk of a file has at least this size.
 pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
-/// After so many small groups in a row, reserved blocks are filled ahead of them, in steps of this size.
+/// After so many small groups in a row, reserved blocks are filled ahead of them, in steps of this
+/// size.
 const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
 
-/// A new segment is synced in steps of this size, because one large sync would delay the syncs of groups.
+/// A new segment is synced in steps of this size, because one large sync would delay the syncs of
+/// groups.
 const FILL_SYNC_BYTES: u64 = 1024 * 1024;
 
 #[derive(Debug)]
@@ -73,20 +77,21 @@ pub struct Log<D: Disk> {
     pub(super) small_groups: u32,
 }
 
-/// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new
-/// blocks for each write, even into a segment that was already filled with zeros.
+/// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot
+/// shares) needs new blocks for each write, even into a segment that was already filled with zeros.
 #[derive(Debug)]
 pub(super) struct Owed {
     /// The end offset of an unfinished group that must be zeroed.
     pub(super) cut_to: u64,
-    /// After an unclean shutdown, the current segment's bytes up to the last group. They may be only in the page cache.
+    /// After an unclean shutdown, the current segment's bytes up to the last group. They may be
+    /// only in the page cache.
     pub(super) rewrite: Vec<u8>,
     /// The superblock as recovery read it.
     pub(super) found: Option<superblock::Found>,
 }
 
-/// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems later writes to it
-/// need no more space. If filling fails, the partial file is removed.
+/// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems
+/// later writes to it need no more space. If filling fails, the partial file is removed.
 pub fn prepare<D: Disk>(
     disk: &D,
     tag: u64,
@@ -198,7 +203,8 @@ impl<D: Disk> Log<D> {
         !self.marked
     }
 
-    /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and size.
+    /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and
+    /// size.
     pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let wanted = (
             Arc::clone(&self.disk),
@@ -222,12 +228,13 @@ impl<D: Disk> Log<D> {
         )
     }
 
-    /// Ensures that a group with this body can be written, in the current segment or the next. Fails like
-    /// [`Log::append`].
+    /// Ensures that a group with this body can be written, in the current segment or the next.
+    /// Fails like [`Log::append`].
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
         self.retry_pending_writes()?;
         if self.fits(body_len) {
-            // Overwrite zeros with zeros, because only a write shows whether the file system has free blocks.
+            // Overwrite zeros with zeros, because only a write shows whether the file system has
+            // free blocks.
             let end = self.at.offset + format::group_bytes(body_len) as u64;
             return zero(&self.current.file, self.at.offset, end).map_err(refused_or_poisoned);
         }
@@ -237,7 +244,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process must exit.
+    /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process
+    /// must exit.
     pub(super) fn retry_pending_writes(&mut self) -> Result<(), JournalError> {
         let Some(owed) = &self.owed else {
             return Ok(());
@@ -274,8 +282,9 @@ impl<D: Disk> Log<D> {
         self.next = Some(segment);
     }
 
-    /// Writes a group, rotating first if it does not fit, and returns the position after it. It is durable only after
-    /// [`Log::sync`]. After `NoSpace`, recovery will not find the group. After `Poisoned` the process must exit.
+    /// Writes a group, rotating first if it does not fit, and returns the position after it. It is
+    /// durable only after [`Log::sync`]. After `NoSpace`, recovery will not find the group. After
+    /// `Poisoned` the process must exit.
     pub fn append<'a>(
         &mut self,
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
@@ -317,8 +326,8 @@ impl<D: Disk> Log<D> {
         );
         self.fill_ahead(body, behind.offset)?;
 
-        // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
-        // its checksum, so recovery cannot take it for complete.
+        // Skip trailing zeros, which are already on disk. A partial write then always lacks a
+        // nonzero byte and fails its checksum, so recovery cannot take it for complete.
         let len = format::written_len(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current.file,
@@ -378,8 +387,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Writes and syncs a mark after the last group, so that recovery can tell damage to that group from an unfinished
-    /// write.
+    /// Writes and syncs a mark after the last group, so that recovery can tell damage to that group
+    /// from an unfinished write.
     pub fn mark(&mut self) -> Result<Position, JournalError> {
         let behind = self.append_flagged(format::FLAG_MARK, [])?;
         self.sync()?;
@@ -401,16 +410,16 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Records that everything before `proven` is durable elsewhere, and removes the segments before it. Ignores a
-    /// position below the current checkpoint. If only a mark follows, the checkpoint covers it too. `Io` means that
-    /// only the removal failed.
+    /// Records that everything before `proven` is durable elsewhere, and removes the segments
+    /// before it. Ignores a position below the current checkpoint. If only a mark follows, the
+    /// checkpoint covers it too. `Io` means that only the removal failed.
     pub fn prove(&mut self, proven: Position) -> Result<(), JournalError> {
         let unneeded = self.note_proven(proven)?;
         self.purge(unneeded)
     }
 
-    /// The first half of [`Log::prove`]. Returns the segments that the next open no longer needs. After `NoSpace`
-    /// nothing was recorded. After `Poisoned` the process must exit.
+    /// The first half of [`Log::prove`]. Returns the segments that the next open no longer needs.
+    /// After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
     pub fn note_proven(&mut self, proven: Position) -> Result<Range<u64>, JournalError> {
         if proven.group <= self.superblock.proven.group {
             return Ok(0..0);
@@ -457,8 +466,8 @@ impl<D: Disk> Log<D> {
         self.superblock.proven.segment..=self.current.number
     }
 
-    /// Records a clean shutdown, so that the next open can be strict and fast. After `NoSpace` the next open takes the
-    /// slow path.
+    /// Records a clean shutdown, so that the next open can be strict and fast. After `NoSpace` the
+    /// next open takes the slow path.
     pub fn close(mut self) -> Result<(), JournalError> {
         self.superblock.clean = true;
         self.write_superblock()
@@ -488,7 +497,8 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// A write to a full disk changes nothing that matters. After any other error the state of the disk is unknown.
+/// A write to a full disk changes nothing that matters. After any other error the state of the disk
+/// is unknown.
 pub(super) fn refused_or_poisoned(source: io::Error) -> JournalError {
     if crate::data_dir::is_disk_full(source.kind()) {
         JournalError::NoSpace { source }

@@ -1,4 +1,5 @@
-//! Publishes which segments the next open needs, from the thread that owns the log to the code that watches the files.
+//! Publishes which segments the next open needs, from the thread that owns the log to the code that
+//! watches the files.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};

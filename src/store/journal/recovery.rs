@@ -1,6 +1,6 @@
-//! Recovery opens a log from its files or refuses them. A bad group followed by a later one is corruption, because the
-//! later one was written only after the bad one was durable. A bad last group is an unfinished write. Recovery cuts it
-//! off whole and reports it.
+//! Recovery opens a log from its files or refuses them. A bad group followed by a later one is
+//! corruption, because the later one was written only after the bad one was durable. A bad last
+//! group is an unfinished write. Recovery cuts it off whole and reports it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,8 +25,9 @@ pub struct Birth {
 /// Receives the records of each group and the position after it.
 pub type Replay<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
 
-/// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no journal, creates one
-/// from `birth`, or fails with `Corrupt` if that is `None`. After `Corrupt` nothing was changed.
+/// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no
+/// journal, creates one from `birth`, or fails with `Corrupt` if that is `None`. After `Corrupt`
+/// nothing was changed.
 pub fn open<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
@@ -99,12 +100,13 @@ pub fn open<D: Disk>(
         small_groups: 0,
     };
     match log.retry_pending_writes() {
-        // Only after the superblock is renewed, because its older copy may still need these segments.
+        // Only after the superblock is renewed, because its older copy may still need these
+        // segments.
         Ok(()) => scan.remove_before(superblock.proven.segment)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // A sync needs no space and makes a killed process's writes durable. It cannot restore what a failed sync
-            // lost.
+            // A sync needs no space and makes a killed process's writes durable. It cannot restore
+            // what a failed sync lost.
             log.current
                 .file
                 .sync_data()
@@ -115,7 +117,8 @@ pub fn open<D: Disk>(
     Ok((log, report))
 }
 
-/// Replays a journal from the checkpoint and checks its end like [`open`], without changing anything.
+/// Replays a journal from the checkpoint and checks its end like [`open`], without changing
+/// anything.
 pub fn examine<D: Disk>(
     disk: &D,
     replay: &mut Replay<'_>,
@@ -180,7 +183,8 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
     Ok(names)
 }
 
-/// Creates the first segment, then the superblock. Nothing is acked until the superblock has its final name.
+/// Creates the first segment, then the superblock. Nothing is acked until the superblock has its
+/// final name.
 fn create<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
@@ -347,8 +351,8 @@ impl<D: Disk> Scan<'_, D> {
         (group.header.group == at.group && group.header.chain == at.chain).then_some(group)
     }
 
-    /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if its successor exists:
-    /// its first group was cut.
+    /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if
+    /// its successor exists: its first group was cut.
     fn continues_in(&self, number: u64) -> Result<bool, JournalError> {
         if !self.numbers.contains(&number) {
             return Ok(false);
@@ -357,7 +361,8 @@ impl<D: Disk> Scan<'_, D> {
             || !is_unused(self.disk, &format::segment_name(number))?)
     }
 
-    /// Whether the expected group is at `at` in the next segment, which shows that none is missing before it.
+    /// Whether the expected group is at `at` in the next segment, which shows that none is missing
+    /// before it.
     fn follows(&self, at: Position) -> Result<bool, JournalError> {
         let (_, bytes) = load(self.disk, &format::segment_name(at.segment))?;
         Ok(self.expected(&bytes, at).is_some())
@@ -404,7 +409,8 @@ impl<D: Disk> Scan<'_, D> {
 
         let here = bytes.get(start..).unwrap_or_default();
         match format::decode_header(self.superblock.tag, here) {
-            // A valid header with the wrong number or chain was not written after the preceding group.
+            // A valid header with the wrong number or chain was not written after the preceding
+            // group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
                 Err(JournalError::corrupt(
                     place,
@@ -415,8 +421,8 @@ impl<D: Disk> Scan<'_, D> {
         }
     }
 
-    /// Whether a segment has only zeros after a group that ends before `offset`. Other damage to the groups before the
-    /// checkpoint is harmless.
+    /// Whether a segment has only zeros after a group that ends before `offset`. Other damage to
+    /// the groups before the checkpoint is harmless.
     fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
         let last = headers(self.superblock.tag, bytes, 0).last();
         let end = last.map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| {

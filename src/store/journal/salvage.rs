@@ -1,4 +1,5 @@
-//! Reads every intact group of a journal, also before its checkpoint and after damage. It changes nothing.
+//! Reads every intact group of a journal, also before its checkpoint and after damage. It changes
+//! nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +20,15 @@ pub struct Salvage {
     pub groups: Groups,
     /// Group numbers that are missing between the checkpoint and the last known group.
     pub missing: Vec<u64>,
-    /// The records of damaged groups, as far as their lengths can be followed. Any of them may be damaged.
+    /// The records of damaged groups, as far as their lengths can be followed. Any of them may be
+    /// damaged.
     pub remnants: Groups,
     /// Whether a segment is shorter than its header says, and no later one has a group.
     pub has_cut_segment: bool,
 }
 
-/// Searches every segment for intact groups. The tag comes from the superblock or, failing that, from a segment's
-/// header.
+/// Searches every segment for intact groups. The tag comes from the superblock or, failing that,
+/// from a segment's header.
 pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     let io = || JournalError::io("reading the damaged journal");
     let superblock = disk
@@ -80,7 +82,8 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Grou
     let mut expected = format::SEGMENT_HEADER_BYTES;
 
     for (at, header) in recovery::headers(tag, bytes, 0) {
-        // The group before this one has lost its header. If more are missing, their records cannot be told apart.
+        // The group before this one has lost its header. If more are missing, their records cannot
+        // be told apart.
         let body = bytes.get(expected + format::GROUP_HEADER_BYTES..at);
         if let Some(body) =
             body.filter(|_| header.group > 1 && !groups.contains_key(&(header.group - 1)))
@@ -128,8 +131,8 @@ fn size_of_segment(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
-/// The tag in the header of the segment's first group if that is intact, or else in the segment's own header. A wrong one
-/// only finds nothing.
+/// The tag in the header of the segment's first group if that is intact, or else in the segment's
+/// own header. A wrong one only finds nothing.
 fn tag_of(bytes: &[u8]) -> Option<u64> {
     let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;

@@ -1,6 +1,7 @@
-//! The superblock records the journal's owner, where replay starts and the last durable group. Its file has two slots
-//! of 4 KiB. Each is written and synced before the other, so one is always intact. Nothing is purged until both are
-//! written, even by recovery, so either slot alone is enough.
+//! The superblock records the journal's owner, where replay starts and the last durable group. Its
+//! file has two slots of 4 KiB. Each is written and synced before the other, so one is always
+//! intact. Nothing is purged until both are written, even by recovery, so either slot alone is
+//! enough.
 //!
 //! ```text
 //! slot = "RFSUPR01" 8 · postcard · zeros · crc32c of the 4092 bytes before 4
@@ -33,8 +34,8 @@ pub struct Superblock {
     pub tag: u64,
     /// The checkpoint. Replay starts here, because everything before it is durable in the index.
     pub proven: Position,
-    /// The number of the last group known to be durable when this was written; a journal that ends before it has lost
-    /// acked records.
+    /// The number of the last group known to be durable when this was written; a journal that ends
+    /// before it has lost acked records.
     pub durable_group: u64,
     /// The journal was closed cleanly, so nothing follows `durable_group`.
     pub clean: bool,
@@ -72,8 +73,9 @@ pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, Jou
     Ok(file)
 }
 
-/// Writes and syncs slot `first`, then the other, which must be intact. After an error at least one slot is intact, and
-/// `first` is the slot that failed. For a file that was just opened, use [`renew`].
+/// Writes and syncs slot `first`, then the other, which must be intact. After an error at least one
+/// slot is intact, and `first` is the slot that failed. For a file that was just opened, use
+/// [`renew`].
 pub fn write<F: DiskFile>(
     file: &F,
     first: &mut u64,
@@ -86,9 +88,10 @@ pub fn write<F: DiskFile>(
     Ok(())
 }
 
-/// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and after a failed sync
-/// the page cache may hold data that never reached the disk. So this first rewrites the trusted slot unchanged, then
-/// updates the other, and updates the trusted one last. At least one slot is always intact. Retry after `NoSpace`.
+/// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and
+/// after a failed sync the page cache may hold data that never reached the disk. So this first
+/// rewrites the trusted slot unchanged, then updates the other, and updates the trusted one last.
+/// At least one slot is always intact. Retry after `NoSpace`.
 pub fn renew<F: DiskFile>(
     file: &F,
     found: &Found,
@@ -120,8 +123,8 @@ pub struct Found {
     pub mended: Option<String>,
 }
 
-/// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the file has the wrong
-/// size.
+/// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the
+/// file has the wrong size.
 pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
     let len = file
         .size()

@@ -1,5 +1,5 @@
-//! The journal under power cuts, flipped bits, full disks and failing syncs, on a disk that lives in memory and lies
-//! exactly as much as a real one may.
+//! The journal under power cuts, flipped bits, full disks and failing syncs, on a disk that lives
+//! in memory and lies exactly as much as a real one may.
 
 mod crash;
 mod fault;

@@ -1,4 +1,5 @@
-//! The journal as its writers see it: a bounded queue of records, each with an ack. `threads` writes them.
+//! The journal as its writers see it: a bounded queue of records, each with an ack. `threads`
+//! writes them.
 
 pub(super) mod threads;
 
@@ -30,7 +31,8 @@ pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
 /// The least time between two marks. One after each write would double what a quiet site writes.
 const JOURNAL_MARKS_APART: Duration = Duration::from_secs(1);
 
-/// The bytes of a record. The overlay, the cache and the index's memtable share them with the journal.
+/// The bytes of a record. The overlay, the cache and the index's memtable share them with the
+/// journal.
 pub type RecordBytes = byteview::ByteView;
 
 thread_local! {
@@ -67,7 +69,8 @@ pub enum NotSubmitted {
 pub trait Follower: Send + 'static {
     /// `last` is the sequence of the last record, and `behind` is the position after the group.
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position);
-    /// These records, ending at `last`, will never be durable. Anything built on them must be discarded.
+    /// These records, ending at `last`, will never be durable. Anything built on them must be
+    /// discarded.
     fn refused(&mut self, records: &[RecordBytes], last: Sequence);
 }
 
@@ -82,7 +85,8 @@ pub struct Stats {
     pub busy_ns: AtomicU64,
     /// Groups by how long they took, see `sync_bucket`.
     pub took: [AtomicU64; SYNC_BUCKETS],
-    /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has none.
+    /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has
+    /// none.
     pub began_ms: AtomicU64,
 }
 
@@ -131,7 +135,8 @@ impl<F> Shared<F> {
         }
     }
 
-    /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown outcome.
+    /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown
+    /// outcome.
     fn abandon(&self) -> VecDeque<Pending> {
         let mut queue = self.lock();
         queue.closed = true;
@@ -140,7 +145,8 @@ impl<F> Shared<F> {
     }
 }
 
-/// A handle to the running writer. Dropping it closes the journal without waiting; [`Journal::close`] waits.
+/// A handle to the running writer. Dropping it closes the journal without waiting;
+/// [`Journal::close`] waits.
 pub struct Journal<D: Disk> {
     record_bytes_max: usize,
     shared: Arc<Shared<D::File>>,
@@ -223,8 +229,8 @@ impl<D: Disk> Journal<D> {
         Ok(sequence)
     }
 
-    /// Wakes the writer once for all that `submit` queues. It would otherwise sync the first record of a message alone.
-    /// `submit` must use no other journal, and wait for none.
+    /// Wakes the writer once for all that `submit` queues. It would otherwise sync the first record
+    /// of a message alone. `submit` must use no other journal, and wait for none.
     pub fn together<T>(&self, submit: impl FnOnce() -> T) -> T {
         IS_GATHERING.set(true);
         let done = panic::catch_unwind(AssertUnwindSafe(submit));
@@ -233,7 +239,8 @@ impl<D: Disk> Journal<D> {
         done.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 
-    /// Keeps [`Self::durable`] where it is, and holds back further acks, until [`Self::resume`] or the deadline.
+    /// Keeps [`Self::durable`] where it is, and holds back further acks, until [`Self::resume`] or
+    /// the deadline.
     pub fn pause(&self, id: u64, deadline: Instant) {
         self.shared.lock().pauses.push((id, deadline));
     }
@@ -265,14 +272,15 @@ impl<D: Disk> Journal<D> {
         &self.shared.needed
     }
 
-    /// Records a checkpoint: everything before `proven` is durable elsewhere. Old segments are removed soon after.
+    /// Records a checkpoint: everything before `proven` is durable elsewhere. Old segments are
+    /// removed soon after.
     pub fn prove(&self, proven: Position) {
         self.shared.lock().proven = Some(proven);
         self.shared.wake.notify_one();
     }
 
-    /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent requests share the answer
-    /// for the largest. If the journal closes, the sender is dropped.
+    /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
+    /// requests share the answer for the largest. If the journal closes, the sender is dropped.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (tell, told) = oneshot::channel();

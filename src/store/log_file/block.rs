@@ -1,5 +1,5 @@
-//! The index entries that summarize blocks of lines. They are stored in a file beside the segment, 64 bytes each with
-//! their own checksum, and can always be rebuilt from the lines.
+//! The index entries that summarize blocks of lines. They are stored in a file beside the segment,
+//! 64 bytes each with their own checksum, and can always be rebuilt from the lines.
 //!
 //! ```text
 //! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64 │ marks u128 │ 0 ×4 │ crc32c
@@ -105,7 +105,8 @@ impl Block {
     }
 }
 
-/// Decodes entries for as long as they are contiguous from the start of the segment and lie within it.
+/// Decodes entries for as long as they are contiguous from the start of the segment and lie within
+/// it.
 pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut end = 0;

@@ -1,5 +1,5 @@
-//! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in another process and on
-//! the log of a stopped node.
+//! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in
+//! another process and on the log of a stopped node.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -170,8 +170,8 @@ impl Reader {
         Ok(page)
     }
 
-    /// The lines with the highest stamps. After a clock went back, those are not the last ones in the log, and
-    /// a caller who goes on below [`Page::reached`] would skip them.
+    /// The lines with the highest stamps. After a clock went back, those are not the last ones in
+    /// the log, and a caller who goes on below [`Page::reached`] would skip them.
     pub fn newest(&self, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
         let mut before = page.next;
@@ -423,7 +423,8 @@ pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
     block::decode_all(&bytes, segment_bytes)
 }
 
-/// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an offset and a size.
+/// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an
+/// offset and a size.
 fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     // Read the log's size first, because the index is written after the log.
     let size = log.size()?;
@@ -453,8 +454,8 @@ pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<V
     Ok(blocks)
 }
 
-/// The size of the next block of complete lines, or `None` if no complete line is left. A run longer than any valid
-/// line is damage and becomes its own block.
+/// The size of the next block of complete lines, or `None` if no complete line is left. A run
+/// longer than any valid line is damage and becomes its own block.
 fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
     let left = usize::try_from(size.saturating_sub(u64::from(at))).unwrap_or(usize::MAX);
     let mut bytes = vec![0; left.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];

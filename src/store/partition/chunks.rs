@@ -1,4 +1,5 @@
-//! Runs the collections of [`crate::index::chunks`] in step with the summaries and the checkpoints. All calls block.
+//! Runs the collections of [`crate::index::chunks`] in step with the summaries and the checkpoints.
+//! All calls block.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +16,8 @@ pub enum Collected {
 }
 
 impl DiskStore {
-    /// Keeps the large objects of these buckets out of the tree. Releases before 0.5.0 cannot read them there. Returns the
-    /// buckets that need a collection.
+    /// Keeps the large objects of these buckets out of the tree. Releases before 0.5.0 cannot read
+    /// them there. Returns the buckets that need a collection.
     pub fn separate_buckets(&self, wanted: &BTreeSet<BucketId>) -> Vec<BucketId> {
         self.shared
             .index

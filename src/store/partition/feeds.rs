@@ -1,5 +1,5 @@
-//! Collects the keys that become durable, for each bucket that some node watches. Without a watcher a commit pays one load
-//! of a flag.
+//! Collects the keys that become durable, for each bucket that some node watches. Without a watcher
+//! a commit pays one load of a flag.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +37,8 @@ pub struct Polled {
 }
 
 impl Feeds {
-    /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
+    /// Runs on the journal's thread, after the records can be read and before they are
+    /// acknowledged.
     pub(super) fn committed(&self, records: &[RecordBytes]) {
         if !self.is_used.load(Ordering::SeqCst) {
             return;
@@ -45,7 +46,8 @@ impl Feeds {
         let mut all = self.all.lock();
         self.forget_unpolled(&mut all);
         for record in records {
-            // A removal changes no value: the key has moved to other owners, or was dead long before.
+            // A removal changes no value: the key has moved to other owners, or was dead long
+            // before.
             let Some(Record::Object { key, .. }) = record::decode(record) else {
                 continue;
             };
@@ -66,7 +68,8 @@ impl Feeds {
         self.is_used.store(!all.is_empty(), Ordering::SeqCst);
     }
 
-    /// All changes after the cursor, for the one subsystem of this node that follows a queue or a strong bucket.
+    /// All changes after the cursor, for the one subsystem of this node that follows a queue or a
+    /// strong bucket.
     pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<Polled> {
         let mut all = self.poll(bucket, OWN, after)?;
         let mut may_have_more = !all.keys.is_empty();

@@ -1,12 +1,12 @@
-//! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only while there is an index.
-//! Queries read it here, and `indexer` writes it.
+//! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only
+//! while there is an index. Queries read it here, and `indexer` writes it.
 //!
 //! ```text
 //! [0: u64]                         → version · the indexes, each with the partitions that are built
 //! [id of the index: u64][position] → [partition: u8]
 //! ```
-//! All of it is derived from the objects. So a tree that is missing, damaged or outdated is thrown away and built again, and
-//! so is an index in which the scrub misses a row (`check`).
+//! All of it is derived from the objects. So a tree that is missing, damaged or outdated is thrown
+//! away and built again, and so is an index in which the scrub misses a row (`check`).
 
 mod check;
 pub(crate) mod indexer;
@@ -84,8 +84,9 @@ impl Fields {
         self.mismatches.load(Ordering::Relaxed)
     }
 
-    /// What a record counts toward the limit of the overlay. An index on a list makes a row of each element, so a small value
-    /// can cause much work. The commas in a value bound the number of its elements.
+    /// What a record counts toward the limit of the overlay. An index on a list makes a row of each
+    /// element, so a small value can cause much work. The commas in a value bound the number of its
+    /// elements.
     pub(super) fn charge(&self, key: &IndexKey, record: &[u8]) -> usize {
         if record.len() < CHARGED_ELEMENTS_MIN * 2 || !self.buckets.read().contains(&key.bucket()) {
             return record.len();
@@ -186,7 +187,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.progress.wake();
     }
 
-    /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
+    /// Returns the next matching positions, for the objects that the main index held when the
+    /// search began. Blocks.
     pub fn search(&self, search: &Search) -> IndexResponse {
         let bucket = search.index.bucket;
         let is_lost = |partition: &PartitionId| {

@@ -1,5 +1,5 @@
-//! Lists the files that a store needs at its next open. [`crate::roots::Taken`] reports those removed under a running
-//! node.
+//! Lists the files that a store needs at its next open. [`crate::roots::Taken`] reports those
+//! removed under a running node.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ pub struct Needed {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The files that the next open needs. If a file is missing and a later call still lists it, someone else removed
-    /// it.
+    /// The files that the next open needs. If a file is missing and a later call still lists it,
+    /// someone else removed it.
     pub fn files(&self, journal: &Path) -> Needed {
         let segments = self.journal().needed().segments().map(format::segment_name);
         let named = [superblock::NAME, marks::NAME].map(str::to_owned);
@@ -36,7 +36,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// While set, the store refuses writes from devices and other nodes, because the next start would not find them.
+    /// While set, the store refuses writes from devices and other nodes, because the next start
+    /// would not find them.
     pub fn set_adrift(&self, adrift: bool) {
         self.shared.adrift.store(adrift, Ordering::Relaxed);
     }

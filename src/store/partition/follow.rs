@@ -1,5 +1,6 @@
-//! The index thread. It applies durable groups in batches, clears them from the overlay, and periodically checkpoints:
-//! it syncs the index and reports the "proven" position to the journal. A watchdog checks its progress.
+//! The index thread. It applies durable groups in batches, clears them from the overlay, and
+//! periodically checkpoints: it syncs the index and reports the "proven" position to the journal. A
+//! watchdog checks its progress.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,18 +22,21 @@ use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 
-/// Bytes of the journal, or of rows of field indexes, between checkpoints. This keeps replay to about a second.
+/// Bytes of the journal, or of rows of field indexes, between checkpoints. This keeps replay to
+/// about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// A pause leads to a checkpoint only if so many bytes were written or freed. The journal makes the rest durable, and small
-/// tables wear the disk.
+/// A pause leads to a checkpoint only if so many bytes were written or freed. The journal makes the
+/// rest durable, and small tables wear the disk.
 const WORTHWHILE_BYTES: u64 = 1024 * 1024;
 /// Idle time before memory is freed.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
-/// The index takes durable records in batches of this size, or after the delay, or at once when a scan waits for them.
+/// The index takes durable records in batches of this size, or after the delay, or at once when a
+/// scan waits for them.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// Removals free space only once they are in tables. A trickle of writes would keep them in memory for days.
+/// Removals free space only once they are in tables. A trickle of writes would keep them in memory
+/// for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -107,8 +111,8 @@ impl Progress {
         self.lock().failed.clone()
     }
 
-    /// Blocks until the index has everything up to `sequence`. Fails with `Stalled` after `deadline`, or with `Io` if
-    /// the index has failed.
+    /// Blocks until the index has everything up to `sequence`. Fails with `Stalled` after
+    /// `deadline`, or with `Io` if the index has failed.
     pub fn wait_for(&self, sequence: Sequence, deadline: Instant) -> Result<(), IndexError> {
         let mut queue = self.lock();
         while queue.applied < sequence {
@@ -140,8 +144,8 @@ impl Progress {
         self.work.notify_one();
     }
 
-    /// Suspends checkpoints, because one that runs out of disk space stops the index until the next start. The journal
-    /// keeps the records in the meantime.
+    /// Suspends checkpoints, because one that runs out of disk space stops the index until the next
+    /// start. The journal keeps the records in the meantime.
     pub fn hold_proofs(&self, held: bool) {
         if std::mem::replace(&mut self.lock().held, held) != held {
             self.work.notify_one();
@@ -227,8 +231,8 @@ enum Reason {
     Refused,
 }
 
-/// Removes versions of a key from the overlay. It caches the newest one under the same lock, so no reader sees a stale
-/// value.
+/// Removes versions of a key from the overlay. It caches the newest one under the same lock, so no
+/// reader sees a stale value.
 fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
     let partition = &mut *shared.lock(key.partition());
     if let Some(entries) = partition.overlay.get_mut(key) {
@@ -420,7 +424,8 @@ impl<I: Index> IndexWriter<I> {
             Some(batch.behind.group),
         )?;
 
-        // Only after the apply, so that a reader that misses the overlay finds the key in the index.
+        // Only after the apply, so that a reader that misses the overlay finds the key in the
+        // index.
         for (key, _) in &changes {
             forget(
                 &self.shared,

@@ -1,5 +1,5 @@
-//! Reports to the sinks which change log objects were committed or removed. Without a sink a commit costs one load of a
-//! flag.
+//! Reports to the sinks which change log objects were committed or removed. Without a sink a commit
+//! costs one load of a flag.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,7 +22,8 @@ pub struct LogEvents {
 }
 
 impl LogEvents {
-    /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
+    /// Runs on the journal's thread, after the records can be read and before they are
+    /// acknowledged.
     pub(super) fn committed(&self, records: &[RecordBytes]) {
         if !self.is_used.load(Ordering::SeqCst) {
             return;

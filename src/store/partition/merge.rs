@@ -20,8 +20,9 @@ pub struct Merging {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Merges an object that another node read at `floor`. Returns `None` if the result is already durable. The result
-    /// may exceed the size limit of a write, because both sides were already acked.
+    /// Merges an object that another node read at `floor`. Returns `None` if the result is already
+    /// durable. The result may exceed the size limit of a write, because both sides were already
+    /// acked.
     pub fn merge(
         &self,
         key: &IndexKey,
@@ -32,8 +33,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
     }
 
-    /// Overwrites a copy that may hold purged values with what other nodes read at `floor`, or removes it. An absent key
-    /// stays absent.
+    /// Overwrites a copy that may hold purged values with what other nodes read at `floor`, or
+    /// removes it. An absent key stays absent.
     pub fn replace(
         &self,
         key: &IndexKey,
@@ -55,7 +56,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(pending)
     }
 
-    /// Like [`Self::merge`]. `sealed` must be exactly `object`. It is stored as it is if this node adds nothing to it.
+    /// Like [`Self::merge`]. `sealed` must be exactly `object`. It is stored as it is if this node
+    /// adds nothing to it.
     pub fn merge_sealed(
         &self,
         key: &IndexKey,
@@ -95,7 +97,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.
+    /// Small copies may use the disk's reserve. One file would use all of it, and then not even a
+    /// delete could be stored.
     pub(super) fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space() && kind == Kind::Lww && object.approx_size() >= CHUNK_BYTES {
             return Err(StoreError::NoSpace);
@@ -104,7 +107,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// Whether this change log entry was created together with its value, in which case its dot is its number.
+/// Whether this change log entry was created together with its value, in which case its dot is its
+/// number.
 fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
     entry::is_log(key.bucket())
         && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)

@@ -1,5 +1,5 @@
-//! Opens a store: opens the index, replays the journal, records a new incarnation and starts the threads. Nothing is
-//! served until all of that is done.
+//! Opens a store: opens the index, replays the journal, records a new incarnation and starts the
+//! threads. Nothing is served until all of that is done.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +27,8 @@ use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 
-/// The size of each segment after the first: about a second of writing at full speed. It is filled in the background.
+/// The size of each segment after the first: about a second of writing at full speed. It is filled
+/// in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Relative to the index directory.
@@ -64,8 +65,8 @@ pub struct Owner {
 
 pub type DiskStore = Store<FsDisk, ChunkedIndex>;
 
-/// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones, because opening them
-/// reports the error. Changes nothing.
+/// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones,
+/// because opening them reports the error. Changes nothing.
 pub fn check_owner(
     journals: &[PathBuf],
     cluster: ClusterId,
@@ -82,7 +83,8 @@ pub fn check_owner(
     Ok(())
 }
 
-/// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which opening it reports.
+/// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which
+/// opening it reports.
 pub fn checkpoint_of(dir: &Path) -> Option<u64> {
     recovery::read_superblock(&FsDisk::new(dir.to_owned()))
         .ok()?
@@ -220,7 +222,8 @@ fn open_with<D: Disk, I: Index>(
     let proven = log.superblock().proven;
 
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
-    // With a full disk the node serves reads, but creates no versions until an incarnation is on disk.
+    // With a full disk the node serves reads, but creates no versions until an incarnation is on
+    // disk.
     match begin_life(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => shared.burnt.store(true, Ordering::Release),
         begun => begun?,

@@ -1,5 +1,6 @@
-//! Reads one key: from the overlay, else from the cache, else from the index. Memory holds only sealed objects, because one
-//! block for each costs fewer cache misses than a decoded object does. Their checksums are verified when they come in.
+//! Reads one key: from the overlay, else from the cache, else from the index. Memory holds only
+//! sealed objects, because one block for each costs fewer cache misses than a decoded object does.
+//! Their checksums are verified when they come in.
 
 use std::sync::Arc;
 
@@ -104,8 +105,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         )
     }
 
-    /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it is recorded before its
-    /// keys vanish, and closed after they are back.
+    /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it
+    /// is recorded before its keys vanish, and closed after they are back.
     fn unless_lost<T>(
         &self,
         key: &IndexKey,
@@ -202,7 +203,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key was removed.
+/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key
+/// was removed.
 fn in_memory(
     partition: &Partition,
     key: &IndexKey,

@@ -1,5 +1,5 @@
-//! Caches recently read or written objects in their sealed form. An entry always equals what the index holds; newer
-//! versions are in the overlay.
+//! Caches recently read or written objects in their sealed form. An entry always equals what the
+//! index holds; newer versions are in the overlay.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
@@ -67,8 +67,9 @@ impl Recent {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Enlarges a partition's cache, so that a purge reads each object from the index once. The block cache takes a block
-    /// that is read twice for a hot one, and would evict filters to keep it.
+    /// Enlarges a partition's cache, so that a purge reads each object from the index once. The
+    /// block cache takes a block that is read twice for a hot one, and would evict filters to keep
+    /// it.
     pub fn enlarge_cache_for_purge(&self, partition: PartitionId, objects: usize) {
         if objects < ENLARGED_OBJECTS_MIN {
             return;

@@ -70,7 +70,8 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     record
 }
 
-/// The records that begin an incarnation. Releases before 0.5.0, which keep no summaries, write no barrier after it.
+/// The records that begin an incarnation. Releases before 0.5.0, which keep no summaries, write no
+/// barrier after it.
 pub fn encode_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }

@@ -1,5 +1,5 @@
-//! Deletes the data of removed buckets from the index, page by page. It bypasses the journal, so it works on a full disk.
-//! Every start repeats it until nothing is left, so a crash is harmless.
+//! Deletes the data of removed buckets from the index, page by page. It bypasses the journal, so it
+//! works on a full disk. Every start repeats it until nothing is left, so a crash is harmless.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +17,8 @@ const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The highest number of a bucket that has data here. It reads only memory, and misses a partition without a summary.
+    /// The highest number of a bucket that has data here. It reads only memory, and misses a
+    /// partition without a summary.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"
@@ -40,7 +41,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         PartitionId::all().filter_map(in_partition).max()
     }
 
-    /// Deletes one page of a partition's removed buckets, and seeks past the others. Returns the cursor of the next page.
+    /// Deletes one page of a partition's removed buckets, and seeks past the others. Returns the
+    /// cursor of the next page.
     pub fn remove_buckets_page(
         &self,
         partition: PartitionId,

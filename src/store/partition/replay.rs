@@ -1,7 +1,8 @@
 //! Brings the index up to the end of the journal at a start.
 //!
-//! Usually that is a replay from the checkpoint. But either may have been put back from an older copy, and the index may have
-//! lost tables. So the replay first compares their positions, and takes what the index lacks from earlier groups.
+//! Usually that is a replay from the checkpoint. But either may have been put back from an older
+//! copy, and the index may have lost tables. So the replay first compares their positions, and
+//! takes what the index lacks from earlier groups.
 
 use std::sync::Arc;
 
@@ -40,8 +41,9 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         }
     }
 
-    /// Makes the index hold everything before the checkpoint, or records what it lacks. `next_group` is the first group that
-    /// it may lack. Fails with `Corrupt` if the journal ends before that.
+    /// Makes the index hold everything before the checkpoint, or records what it lacks.
+    /// `next_group` is the first group that it may lack. Fails with `Corrupt` if the journal ends
+    /// before that.
     pub fn reach_checkpoint(
         &mut self,
         superblock: &Superblock,
@@ -101,7 +103,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             return Ok(self.shared.gaps.add(&[LostRange::everything(true)])?);
         };
 
-        // An index that has lost tables cannot tell what these groups replace, so their changes could not be counted.
+        // An index that has lost tables cannot tell what these groups replace, so their changes
+        // could not be counted.
         if !self.shared.gaps.unverified().is_empty() && first >= self.shared.summaries.next_group()
         {
             self.shared.summaries.begin_repair().discard()?;
@@ -115,8 +118,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         Ok(())
     }
 
-    /// Applies a journal group to the index again. Groups come in journal order, so the last version wins and replay is
-    /// idempotent.
+    /// Applies a journal group to the index again. Groups come in journal order, so the last
+    /// version wins and replay is idempotent.
     pub fn group(&mut self, records: &[&[u8]], number: u64) -> Result<(), JournalError> {
         let unknown = || {
             JournalError::Corrupt {
@@ -172,7 +175,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         self.shared.verify_gaps(self.disk)
     }
 
-    /// Ends the replay of a journal that goes on with `next_group`. Returns descriptions of the repairs.
+    /// Ends the replay of a journal that goes on with `next_group`. Returns descriptions of the
+    /// repairs.
     pub fn finish(mut self, next_group: u64) -> Result<Vec<String>, IndexError> {
         self.shared.summaries.end_replay(next_group)?;
         if self.must_verify {

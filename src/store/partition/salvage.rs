@@ -1,5 +1,6 @@
-//! Repairs the index of an open store: replaces damaged tables, takes lost objects from the journal while it still has them,
-//! and stores the copies of other owners in the gaps that are left. All calls block.
+//! Repairs the index of an open store: replaces damaged tables, takes lost objects from the journal
+//! while it still has them, and stores the copies of other owners in the gaps that are left. All
+//! calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,12 +29,13 @@ pub struct Refill {
     pub kind: Kind,
     /// The lowest floor at which they were read.
     pub floor: u64,
-    /// Whether they hold every acknowledged write. The local value is then dropped, because it may have been deleted since.
+    /// Whether they hold every acknowledged write. The local value is then dropped, because it may
+    /// have been deleted since.
     pub is_complete: bool,
 }
 
-/// The groups of the journal up to the last one that the index has, as far back as none is missing. The last record of a key
-/// in them is what the index should hold, also before the checkpoint.
+/// The groups of the journal up to the last one that the index has, as far back as none is missing.
+/// The last record of a key in them is what the index should hold, also before the checkpoint.
 pub(crate) struct JournalTail {
     journal: Salvage,
     groups: std::ops::Range<u64>,
@@ -138,7 +140,8 @@ impl<I: Index> Shared<I> {
         repairing.rewrite(&self.index, changes)?;
         self.gaps.add_damaged_objects(&lost)?;
 
-        // The summary counts the lost objects. It must stay while it is needed to verify other gaps.
+        // The summary counts the lost objects. It must stay while it is needed to verify other
+        // gaps.
         for partition in lost.iter().map(|key| IndexKey::of_record(key).partition()) {
             self.damage.note(
                 partition,
@@ -161,7 +164,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.gaps
     }
 
-    /// Whether this node can neither read nor change a key. It costs a lookup only after damage was found.
+    /// Whether this node can neither read nor change a key. It costs a lookup only after damage was
+    /// found.
     pub fn is_lost(&self, key: &IndexKey) -> bool {
         let may_be = !self.shared.gaps.is_empty() || self.shared.damage.is_known();
         may_be && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
@@ -214,8 +218,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes each gap, except for its parts in the buckets that are listed with it. All refills must be durable, and the
-    /// node must have [renewed](Self::renew) its actor.
+    /// Closes each gap, except for its parts in the buckets that are listed with it. All refills
+    /// must be durable, and the node must have [renewed](Self::renew) its actor.
     pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let before = self.shared.gaps.all();
         self.shared.gaps.close(closed)?;
@@ -227,8 +231,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 impl DiskStore {
-    /// A check for each table that may hold keys of this partition, for the chunks of each bucket, and for the tables of the
-    /// field indexes.
+    /// A check for each table that may hold keys of this partition, for the chunks of each bucket,
+    /// and for the tables of the field indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(
@@ -241,7 +245,8 @@ impl DiskStore {
         checks
     }
 
-    /// Runs the next page of a check, and repairs the damaged chunks in it. Returns the bytes read, and the rest of the check.
+    /// Runs the next page of a check, and repairs the damaged chunks in it. Returns the bytes read,
+    /// and the rest of the check.
     pub fn check_page(&self, check: DiskCheck) -> Result<(u64, Option<DiskCheck>), StoreError> {
         let mut damaged = Vec::new();
         let page = check.read_page(&mut damaged)?;
@@ -262,8 +267,9 @@ impl DiskStore {
         self.shared.index.resume_merges();
     }
 
-    /// Replaces damaged tables by what is readable of them, and records the rest as gaps. Reads go on throughout. The index
-    /// takes no changes only during the last step, whose time does not depend on the size of the tables.
+    /// Replaces damaged tables by what is readable of them, and records the rest as gaps. Reads go
+    /// on throughout. The index takes no changes only during the last step, whose time does not
+    /// depend on the size of the tables.
     pub fn salvage_tables(&self, damaged: &BTreeSet<u64>) -> Result<(), StoreError> {
         let Shared {
             index,

@@ -1,5 +1,5 @@
-//! Ordered scans of a partition. A scan sees the durable objects that the index held when it began. After an error, the
-//! scan is incomplete.
+//! Ordered scans of a partition. A scan sees the durable objects that the index held when it began.
+//! After an error, the scan is incomplete.
 
 use std::ops::{Bound, ControlFlow, Range};
 
@@ -121,7 +121,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.refuse_lost(partition, &from, &to)
     }
 
-    /// Visits the entries of one bucket after `after` without decoding them. It does not report gaps.
+    /// Visits the entries of one bucket after `after` without decoding them. It does not report
+    /// gaps.
     pub fn scan_keys(
         &self,
         partition: PartitionId,
@@ -154,7 +155,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             .inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Call it before and after a scan: a gap is recorded before its keys vanish, and closed after they are back.
+    /// Call it before and after a scan: a gap is recorded before its keys vanish, and closed after
+    /// they are back.
     fn refuse_lost(
         &self,
         partition: PartitionId,
@@ -207,7 +209,8 @@ fn whole(
 ) -> Result<(), StoreError> {
     let mut bad = None;
     scan(&mut |key, bytes| {
-        // The object's checksum covers its key. Only the scrub also hashes each key to check its partition.
+        // The object's checksum covers its key. Only the scrub also hashes each key to check its
+        // partition.
         let key = IndexKey::of_record(key);
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),

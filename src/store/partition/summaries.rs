@@ -1,8 +1,10 @@
-//! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change of the index passes
-//! through [`Summaries`]. Both are caches: the scrub rebuilds them when they are missing or in doubt.
+//! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change
+//! of the index passes through [`Summaries`]. Both are caches: the scrub rebuilds them when they
+//! are missing or in doubt.
 //!
-//! They are saved with their journal position before each memtable is sealed, so the tables are never ahead of them. A replay
-//! up to that position therefore restores exactly the index that they describe, and only later groups are counted.
+//! They are saved with their journal position before each memtable is sealed, so the tables are
+//! never ahead of them. A replay up to that position therefore restores exactly the index that they
+//! describe, and only later groups are counted.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -125,12 +127,14 @@ impl Summaries {
         Ok(this)
     }
 
-    /// Reads a partition's summary. It includes what the index has applied, and is `None` until it is rebuilt.
+    /// Reads a partition's summary. It includes what the index has applied, and is `None` until it
+    /// is rebuilt.
     pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&Summary) -> T) -> Option<T> {
         self.published.read().summaries.get(&partition).map(read)
     }
 
-    /// The sums of one bucket in one partition. Periodic jobs skip a partition whose root is unchanged.
+    /// The sums of one bucket in one partition. Periodic jobs skip a partition whose root is
+    /// unchanged.
     pub fn bucket(&self, partition: PartitionId, bucket: BucketId) -> Option<Totals> {
         self.read(partition, |summary| summary.bucket(bucket))
     }
@@ -155,8 +159,8 @@ impl Summaries {
         self.freed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Changes the index, and counts the changes. Their keys must be distinct. `next_group` is the journal position after
-    /// them, if they come from the journal.
+    /// Changes the index, and counts the changes. Their keys must be distinct. `next_group` is the
+    /// journal position after them, if they come from the journal.
     pub(super) fn apply(
         &self,
         index: &impl Index,
@@ -195,7 +199,8 @@ impl Summaries {
         }
     }
 
-    /// Runs a change that moves objects without altering them. It returns the bytes that it has freed.
+    /// Runs a change that moves objects without altering them. It returns the bytes that it has
+    /// freed.
     pub(super) fn rearrange(
         &self,
         index: &impl Index,
@@ -259,7 +264,8 @@ impl Summaries {
         }
     }
 
-    /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has written it.
+    /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has
+    /// written it.
     pub(super) fn replay(
         &self,
         index: &impl Index,
@@ -298,7 +304,8 @@ impl Summaries {
         }
     }
 
-    /// Saves the summaries, and starts the flush of all changes so far. `fields_list` is [`IndexPosition::fields_list`].
+    /// Saves the summaries, and starts the flush of all changes so far. `fields_list` is
+    /// [`IndexPosition::fields_list`].
     pub(super) fn seal(&self, index: &impl Index, fields_list: u64) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
         writer.position.fields_list = fields_list;
@@ -306,7 +313,8 @@ impl Summaries {
     }
 
     fn save_and_seal(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
-        // Otherwise an idle node would write a table at each checkpoint, which a full disk would fail.
+        // Otherwise an idle node would write a table at each checkpoint, which a full disk would
+        // fail.
         if index.has_unsealed_changes() {
             index.record_position(writer.position);
         }
@@ -372,7 +380,8 @@ impl Repairing<'_> {
         self.writer.position.next_group
     }
 
-    /// Durably writes objects that the index has lost. They are not counted, because all derived data still includes them.
+    /// Durably writes objects that the index has lost. They are not counted, because all derived
+    /// data still includes them.
     pub fn rewrite(
         &mut self,
         index: &impl Index,
@@ -398,7 +407,8 @@ impl Repairing<'_> {
         index.wait_for_flush(time::mono() + INDEX_STALL_EXIT / 2)
     }
 
-    /// Makes the scrub read its partition from the start, because keys that it has counted may be lost.
+    /// Makes the scrub read its partition from the start, because keys that it has counted may be
+    /// lost.
     pub fn restart_scrub(&mut self) {
         self.writer.scan = None;
     }
@@ -413,7 +423,8 @@ impl Repairing<'_> {
     }
 }
 
-/// The journal position of the summaries that are saved in `dir`, if they describe an index with this last change.
+/// The journal position of the summaries that are saved in `dir`, if they describe an index with
+/// this last change.
 pub(crate) fn exact_position(
     dir: &Path,
     last_change: Option<u64>,
@@ -436,7 +447,8 @@ impl Writer {
     }
 }
 
-/// The bytes that a removal or deletion frees. Ordinary compactions take care of values that are overwritten.
+/// The bytes that a removal or deletion frees. Ordinary compactions take care of values that are
+/// overwritten.
 fn freed_by(delta: &Delta) -> u64 {
     /// A stored object without its value, roughly.
     const OBJECT_BYTES: u64 = 64;

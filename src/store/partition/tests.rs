@@ -667,7 +667,8 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     store.close();
 }
 
-/// Readers beside a writer: whatever is in the overlay, among the recent ones or in the index, what was confirmed is not unread.
+/// Readers beside a writer: whatever is in the overlay, among the recent ones or in the index, what
+/// was confirmed is not unread.
 #[test]
 fn a_read_never_returns_less_than_what_was_confirmed_before() {
     let rig = Rig::new();

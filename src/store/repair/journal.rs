@@ -1,7 +1,7 @@
 //! Replaces a damaged journal by one with its readable records.
 //!
-//! The new journal begins at the first group that the index lacks. Earlier groups are left out, because a replay of them
-//! without the missing ones would put older objects over newer.
+//! The new journal begins at the first group that the index lacks. Earlier groups are left out,
+//! because a replay of them without the missing ones would put older objects over newer.
 //!
 //! ```text
 //! journal.rebuild   being filled; removed when the repair is repeated
@@ -33,7 +33,8 @@ use ringfort_proto::kv::object::Object;
 const UNFINISHED: &str = "rebuild";
 const FRESH: &str = "fresh";
 
-/// Unknown writes between two that are readable. The times are those of their versions, in wall milliseconds.
+/// Unknown writes between two that are readable. The times are those of their versions, in wall
+/// milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostWrites {
     pub after_ms: Option<u64>,
@@ -69,8 +70,8 @@ impl JournalRepair {
         Self::read(&disk, checkpoint, (position, is_exact)).map(Some)
     }
 
-    /// Replaces an intact journal by one without the groups that the index holds, so that no salvage brings their records
-    /// back. Returns where the old one is kept.
+    /// Replaces an intact journal by one without the groups that the index holds, so that no
+    /// salvage brings their records back. Returns where the old one is kept.
     pub fn drop_applied_groups(
         journal: &Path,
         index: &Path,
@@ -173,7 +174,8 @@ impl JournalRepair {
         }
     }
 
-    /// Takes a record of a damaged group if it is an object, whose own checksum covers it and its key.
+    /// Takes a record of a damaged group if it is an object, whose own checksum covers it and its
+    /// key.
     fn add_unverified(&mut self, bytes: Vec<u8>) {
         let Some(Record::Object { key, object }) = record::decode(&bytes) else {
             return;
@@ -252,7 +254,8 @@ impl End {
             .map_or(0, |superblock| superblock.durable_group);
         let next_group = last_seen.max(durable) + 1;
 
-        // Nothing follows an orderly stop. If the index is further, this superblock is an older copy.
+        // Nothing follows an orderly stop. If the index is further, this superblock is an older
+        // copy.
         let is_closed = salvage
             .superblock
             .is_some_and(|superblock| superblock.clean)
@@ -320,8 +323,8 @@ fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Puts a complete new journal in place, if there is one. Call it before anything reads the journal's directory. Returns where
-/// the damaged one is kept.
+/// Puts a complete new journal in place, if there is one. Call it before anything reads the
+/// journal's directory. Returns where the damaged one is kept.
 pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
     let fresh = journal.with_extension(FRESH);
     if !fresh.try_exists()? {

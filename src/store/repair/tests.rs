@@ -86,7 +86,8 @@ impl Site {
         site
     }
 
-    /// Two tables with 600 keys, of which the newer has overwritten 100 and added 5. The journal has none of them.
+    /// Two tables with 600 keys, of which the newer has overwritten 100 and added 5. The journal
+    /// has none of them.
     fn with_two_tables() -> Self {
         let mut site = Self::new();
         site.run(|site, store| site.write(store, 0..595, 1));

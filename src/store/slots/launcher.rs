@@ -1,8 +1,8 @@
 //! Records which release takes the place of the installed program.
 //!
-//! The worker writes `slots/settled` once the way back from its release is closed. A launcher of an older release then
-//! writes `slots/launcher.json`, and executes that slot's program. The installed program reads both files for as long as
-//! it is installed, so their formats may only gain fields.
+//! The worker writes `slots/settled` once the way back from its release is closed. A launcher of an
+//! older release then writes `slots/launcher.json`, and executes that slot's program. The installed
+//! program reads both files for as long as it is installed, so their formats may only gain fields.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ pub struct Takeover {
     pub release: String,
     /// The program that the service was started with.
     pub installed: PathBuf,
-    /// The inode and change time of the slot's program. No copy has them, so a command never runs a program that came
-    /// with somebody else's data directory.
+    /// The inode and change time of the slot's program. No copy has them, so a command never runs a
+    /// program that came with somebody else's data directory.
     file: (u64, i64, i64),
 }
 

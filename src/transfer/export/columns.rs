@@ -1,4 +1,5 @@
-//! The columns of a CSV export: the fields of all values, plus a key column unless a field already holds the key.
+//! The columns of a CSV export: the fields of all values, plus a key column unless a field already
+//! holds the key.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ pub struct Columns {
 }
 
 impl Columns {
-    /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are too many columns.
+    /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are
+    /// too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let key_text = key_text(key)?;
         let object = parse_cells(key, body)?;
@@ -79,8 +81,9 @@ impl Columns {
         self.key.iter().chain(&self.names).map(String::as_str)
     }
 
-    /// The cells of one row. Strings are written as they are, other values as JSON, and missing fields as empty. Fails
-    /// if the value is not a JSON object or has a field that is not a column.
+    /// The cells of one row. Strings are written as they are, other values as JSON, and missing
+    /// fields as empty. Fails if the value is not a JSON object or has a field that is not a
+    /// column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
         let mut object = parse_cells(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
@@ -105,7 +108,8 @@ impl Columns {
     }
 }
 
-/// The fields of a JSON object, each as the text of its cell. Numbers keep their digits, because they are never parsed.
+/// The fields of a JSON object, each as the text of its cell. Numbers keep their digits, because
+/// they are never parsed.
 fn parse_cells(key: &Key, body: &[u8]) -> Result<BTreeMap<String, String>, NodeError> {
     let to_cell = |(name, value): (String, &RawValue)| {
         let json = value.get();

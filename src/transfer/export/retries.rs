@@ -29,7 +29,8 @@ impl Default for PageRetries {
 }
 
 impl PageRetries {
-    /// Waits before the next attempt. Returns the error if it is permanent, or the deadline has passed.
+    /// Waits before the next attempt. Returns the error if it is permanent, or the deadline has
+    /// passed.
     pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         let is_transient = matches!(
             error,

@@ -1,4 +1,5 @@
-//! Writes the rows of a CSV export, either verbatim or protected from a spreadsheet's automatic conversions.
+//! Writes the rows of a CSV export, either verbatim or protected from a spreadsheet's automatic
+//! conversions.
 
 use crate::export::columns::Columns;
 use ringfort_proto::kv::key::Key;
@@ -12,7 +13,8 @@ const DIGITS_MAX: usize = 15;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// Adds a byte order mark. Text that a spreadsheet would convert is wrapped in a formula, such as `="007"`.
+    /// Adds a byte order mark. Text that a spreadsheet would convert is wrapped in a formula, such
+    /// as `="007"`.
     pub for_spreadsheet: bool,
 }
 
@@ -67,8 +69,8 @@ impl CsvStyle {
     }
 }
 
-/// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date formats depend on
-/// the locale, so only short integers and words without digits count as safe.
+/// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date
+/// formats depend on the locale, so only short integers and words without digits count as safe.
 fn spreadsheet_would_convert(text: &str) -> bool {
     let is_number = text.len() <= DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())
@@ -89,7 +91,8 @@ pub fn quote_cell(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// A formula such as `="007"` that shows exactly this text. Spreadsheets save it as the plain text again.
+/// A formula such as `="007"` that shows exactly this text. Spreadsheets save it as the plain text
+/// again.
 pub fn as_formula(text: &str) -> String {
     let letters: Vec<char> = text.chars().collect();
     let parts = letters.chunks(FORMULA_TEXT_MAX).map(|part| {

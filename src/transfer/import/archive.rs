@@ -1,6 +1,6 @@
-//! Checks the zip archive of a workbook before calamine opens it. calamine trusts its input: it holds whole parts in
-//! memory, and copies some strings once for each use. So every part that it will read is measured first, with the same
-//! XML parser.
+//! Checks the zip archive of a workbook before calamine opens it. calamine trusts its input: it
+//! holds whole parts in memory, and copies some strings once for each use. So every part that it
+//! will read is measured first, with the same XML parser.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,7 +15,8 @@ use crate::import::text::{NOT_A_WORKBOOK_MESSAGE, UNSUPPORTED_SPREADSHEET_MESSAG
 use crate::import::workbook::{SAVE_AS_CSV_ADVICE, damaged_workbook_error};
 use ringfort_base::compressed::ImportLimit;
 
-/// Limits the archive's list of parts, which the zip library holds in memory. Tens of thousands of parts fit.
+/// Limits the archive's list of parts, which the zip library holds in memory. Tens of thousands of
+/// parts fit.
 const DIRECTORY_BYTES_MAX: u64 = 8 << 20;
 /// Limits one tag, text or cell. A spreadsheet's cell has at most 32,767 characters.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
@@ -27,7 +28,8 @@ const SHARED_TEXTS_MAX: usize = 3_000_000;
 const DEPTH_MAX: usize = 64;
 const TAG_NAME_BYTES_MAX: usize = 256;
 const STYLE_TAGS_MAX: usize = 500_000;
-/// Limits all styles together. calamine copies a font's name and a number format into each style that uses it.
+/// Limits all styles together. calamine copies a font's name and a number format into each style
+/// that uses it.
 const STYLE_BYTES_MAX: usize = 96 << 20;
 /// calamine's memory for one style without its font name and number format, rounded up.
 const STYLE_BYTES: usize = 512;
@@ -47,7 +49,8 @@ enum Role {
 }
 
 impl Role {
-    /// The size limit of such a part. `None` for a part that calamine streams instead of holding in memory.
+    /// The size limit of such a part. `None` for a part that calamine streams instead of holding in
+    /// memory.
     fn mib_max(self) -> Option<u64> {
         match self {
             Self::SharedTexts => Some(64),
@@ -111,8 +114,8 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     archive.check_parts(Role::Sheet, &sheets).map(drop)
 }
 
-/// Whether a workbook that has passed [`check`] asks to be calculated when it is opened. Programs that cannot calculate
-/// write that.
+/// Whether a workbook that has passed [`check`] asks to be calculated when it is opened. Programs
+/// that cannot calculate write that.
 pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
     let mut archive = Archive::open(file)?;
     let workbooks = archive.workbook_names()?;
@@ -188,7 +191,8 @@ impl<'f> Archive<'f> {
         Ok(names)
     }
 
-    /// Checks the parts with these file names, in any directory. Returns the file names that they link to.
+    /// Checks the parts with these file names, in any directory. Returns the file names that they
+    /// link to.
     fn check_parts(
         &mut self,
         role: Role,
@@ -211,7 +215,8 @@ impl<'f> Archive<'f> {
 
             let part = self.zip.by_index(index).map_err(invalid_archive)?;
             let mut content = part.take(bytes.saturating_add(1));
-            // Do not parse the theme: it is small, and calamine ignores a theme that it cannot parse.
+            // Do not parse the theme: it is small, and calamine ignores a theme that it cannot
+            // parse.
             let measured = if role == Role::Theme {
                 Ok(())
             } else {
@@ -238,7 +243,8 @@ impl<'f> Archive<'f> {
     }
 }
 
-/// A reader that fails after `left` bytes. It bounds what the zip library reads while it lists the parts.
+/// A reader that fails after `left` bytes. It bounds what the zip library reads while it lists the
+/// parts.
 struct LimitedReader<R> {
     from: R,
     left: u64,
@@ -276,7 +282,8 @@ enum PartError {
 #[derive(Default)]
 struct PartStats {
     tags: usize,
-    /// The attribute bytes of the longest tag so far. This bounds the font name or number format that a style copies.
+    /// The attribute bytes of the longest tag so far. This bounds the font name or number format
+    /// that a style copies.
     longest_tag: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     items: usize,
@@ -285,7 +292,8 @@ struct PartStats {
     cell_depth: Option<usize>,
 }
 
-/// Parses a part's XML, and fails if it exceeds a limit. Adds the file names of its link targets to `linked`.
+/// Parses a part's XML, and fails if it exceeds a limit. Adds the file names of its link targets to
+/// `linked`.
 fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
     let mut sizes = PartStats::default();
@@ -399,8 +407,8 @@ impl PartStats {
     }
 }
 
-/// Records the file name of a link's target, if the link's type ends with `type_suffix`. Chart sheets are included,
-/// because calamine opens sheets by name.
+/// Records the file name of a link's target, if the link's type ends with `type_suffix`. Chart
+/// sheets are included, because calamine opens sheets by name.
 fn record_link(
     tag: &BytesStart<'_>,
     type_suffix: &str,
@@ -422,7 +430,8 @@ fn record_link(
                 "has a path of more than {PATH_BYTES_MAX} bytes"
             )));
         }
-        // calamine would replace an entity or a line break, and open another part than the one that is checked here.
+        // calamine would replace an entity or a line break, and open another part than the one that
+        // is checked here.
         if is_wanted && target.contains(|letter: char| letter == '&' || letter.is_control()) {
             return Err(PartError::Damaged(
                 "the path of a part has an entity or a control character".to_owned(),

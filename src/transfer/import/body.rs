@@ -1,5 +1,6 @@
-//! Reads the rows below a table's header. A row that may be a total, a comment or a footer is marked as doubtful, and the
-//! import rejects it: storing it and leaving it out could both be wrong.
+//! Reads the rows below a table's header. A row that may be a total, a comment or a footer is
+//! marked as doubtful, and the import rejects it: storing it and leaving it out could both be
+//! wrong.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead};
@@ -109,7 +110,8 @@ fn is_rule(fields: &Fields) -> bool {
     values(fields).next().is_some() && values(fields).all(is_line)
 }
 
-/// Whether a row is the count that database shells print below a result, such as `(20 rows affected)`.
+/// Whether a row is the count that database shells print below a result, such as
+/// `(20 rows affected)`.
 fn is_row_count(fields: &Fields) -> bool {
     let inner = fields
         .get(0)
@@ -305,7 +307,8 @@ impl<R: BufRead> Body<R> {
         Ok(None)
     }
 
-    /// Whether the row looks like a subtotal or a section's heading. One sign alone is common in data, so it takes two.
+    /// Whether the row looks like a subtotal or a section's heading. One sign alone is common in
+    /// data, so it takes two.
     fn is_labelled(&mut self, columns: usize) -> io::Result<bool> {
         let first = self.current.get(0).unwrap_or_default().trim();
         let is_sparse = values(&self.current).count() < self.fewest_values.min(columns);
@@ -318,8 +321,8 @@ impl<R: BufRead> Body<R> {
             || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
     }
 
-    /// No row of one column is emptier than another. There a footer consists of sentences below a list of single words, or
-    /// below an empty line.
+    /// No row of one column is emptier than another. There a footer consists of sentences below a
+    /// list of single words, or below an empty line.
     fn begins_footer_of_list(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| values(fields).any(|text| text.contains(' '));
         let fields = &self.first_fields;
@@ -348,7 +351,8 @@ impl<R: BufRead> Body<R> {
         Ok(false)
     }
 
-    /// Whether the file ends with rows that are emptier than all above, and begin with a sentence or below an empty line.
+    /// Whether the file ends with rows that are emptier than all above, and begin with a sentence
+    /// or below an empty line.
     fn begins_footer(&mut self, row: RowInfo, columns: usize) -> io::Result<bool> {
         let count = values(&self.current).count();
         let fewest = self.fewest_values;

@@ -13,8 +13,8 @@ const KEY_SEPARATOR: &str = "/";
 /// The most renamed columns that a note lists.
 const RENAMES_LISTED_MAX: usize = 5;
 
-/// Appends the column's number to each repeated name, and returns a note for the report. A row that does not look like
-/// a header is left unchanged, so that the file is refused later.
+/// Appends the column's number to each repeated name, and returns a note for the report. A row that
+/// does not look like a header is left unchanged, so that the file is refused later.
 pub fn make_distinct(columns: &mut [String]) -> Option<String> {
     let named = columns.iter().filter(|name| !name.is_empty()).count();
     let mut taken: BTreeSet<String> = columns.iter().cloned().collect();
@@ -75,7 +75,8 @@ pub enum KeyPart {
     RowNumber,
 }
 
-/// Parses `--key`: the name of a column, or else several names separated by commas. Fails if the header lacks one.
+/// Parses `--key`: the name of a column, or else several names separated by commas. Fails if the
+/// header lacks one.
 pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
     let Some(key) = key else {
         return Ok(vec![KeyPart::Column(0)]);
@@ -111,7 +112,8 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
         .collect()
 }
 
-/// Joins the parts of a row's key. If all parts are empty, the key is empty too, so that the row is rejected.
+/// Joins the parts of a row's key. If all parts are empty, the key is empty too, so that the row is
+/// rejected.
 pub fn join(parts: &[String]) -> Vec<u8> {
     if parts.iter().all(String::is_empty) {
         Vec::new()

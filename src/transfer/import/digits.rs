@@ -1,5 +1,5 @@
-//! Applies the number formats that display an integer as a code, such as `00000` or `00000\-0000`. In a workbook, only
-//! the format holds the leading zeros of postal codes and article numbers.
+//! Applies the number formats that display an integer as a code, such as `00000` or `00000\-0000`.
+//! In a workbook, only the format holds the leading zeros of postal codes and article numbers.
 
 /// The longest number format that spreadsheets allow.
 const FORMAT_BYTES_MAX: usize = 255;
@@ -19,8 +19,8 @@ impl Token {
     }
 }
 
-/// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or the format is meant
-/// for amounts.
+/// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or
+/// the format is meant for amounts.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX
         || !format.contains('0')
@@ -38,8 +38,8 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
         return None;
     }
 
-    // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits, or letters before
-    // several digits (`ART-00012`), belong to the code.
+    // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits,
+    // or letters before several digits (`ART-00012`), belong to the code.
     let has_letters = tokens
         .iter()
         .take(first)
@@ -53,7 +53,8 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     )
 }
 
-/// The section of a format that applies: the first, unless the number fails its condition `[<=LIMIT]`.
+/// The section of a format that applies: the first, unless the number fails its condition
+/// `[<=LIMIT]`.
 fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     let mut sections = format.split(';');
     let first = sections.next()?;
@@ -70,7 +71,8 @@ fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     }
 }
 
-/// Parses a section of a format. `None` if it has decimals, grouping, a percentage, an exponent or a fraction.
+/// Parses a section of a format. `None` if it has decimals, grouping, a percentage, an exponent or
+/// a fraction.
 fn tokens(section: &str) -> Option<Vec<Token>> {
     let mut tokens = Vec::new();
     let mut letters = section.chars();
@@ -96,7 +98,8 @@ fn tokens(section: &str) -> Option<Vec<Token>> {
     Some(tokens)
 }
 
-/// Fills the placeholders with digits from the right. The leftmost placeholder takes all remaining digits.
+/// Fills the placeholders with digits from the right. The leftmost placeholder takes all remaining
+/// digits.
 fn fill(tokens: &[Token], number: &str) -> String {
     let mut placeholders_left = tokens.iter().filter(|token| token.is_placeholder()).count();
     let mut digits = number.chars().rev();

@@ -1,6 +1,6 @@
-//! Detects how an import changes the columns, by comparing a sample of its rows with the stored values of their keys. A
-//! file with a renamed or emptied column imports without an error, but breaks the clients that read it. The result
-//! names columns and never a value.
+//! Detects how an import changes the columns, by comparing a sample of its rows with the stored
+//! values of their keys. A file with a renamed or emptied column imports without an error, but
+//! breaks the clients that read it. The result names columns and never a value.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +20,13 @@ use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.
 const SAMPLE_ROWS_MAX: usize = 40;
-/// The fewest rows that must show a change, so that one edited row does not look like a changed column.
+/// The fewest rows that must show a change, so that one edited row does not look like a changed
+/// column.
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The first stored rows that are searched for a column that a file lacks. The sample covers larger buckets.
+/// The first stored rows that are searched for a column that a file lacks. The sample covers larger
+/// buckets.
 const SEARCHED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const NAME_BYTES_MAX: usize = 40;
@@ -43,7 +45,8 @@ pub(super) struct Drift {
 pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 
 impl Sample {
-    /// Adds the row to the sample if it is a small JSON object and its key digest is among the smallest so far.
+    /// Adds the row to the sample if it is a small JSON object and its key digest is among the
+    /// smallest so far.
     pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
         let has_room = self.0.len() < SAMPLE_ROWS_MAX
             || self
@@ -91,9 +94,9 @@ impl Sample {
     }
 }
 
-/// Looks for a stored row with a column that the table `columns` lacks, if `is_replaced` accepts its key. Unlike a
-/// sample, this also works for a file with few rows, or with mostly new ones. If the first column is the key, also
-/// checks that no other has taken its place.
+/// Looks for a stored row with a column that the table `columns` lacks, if `is_replaced` accepts
+/// its key. Unlike a sample, this also works for a file with few rows, or with mostly new ones. If
+/// the first column is the key, also checks that no other has taken its place.
 pub(super) async fn find_lost_column(
     keys: &Keys,
     bucket: &Bucket,
@@ -193,8 +196,8 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-/// Describes how the columns of `new` differ from those of `old`. A removed field is named only if it is in `known`,
-/// the columns of earlier files, because any other name may be a device's data.
+/// Describes how the columns of `new` differ from those of `old`. A removed field is named only if
+/// it is in `known`, the columns of earlier files, because any other name may be a device's data.
 fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
     let is_most = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
@@ -256,7 +259,8 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
         .filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
     changes.extend(added.map(|(name, _)| format!("{} is new", display_name(name))));
 
-    // Name no column if all of them differ: the file may have lost its header, and the names would then be values.
+    // Name no column if all of them differ: the file may have lost its header, and the names would
+    // then be values.
     if !changes.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
         return Some(Drift {
             text: "all columns have other names".to_owned(),

@@ -74,8 +74,8 @@ fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
 pub enum Spacing {
     /// Write the value as JSON on one line, for the programs that read an export.
     Flattened,
-    /// Write the value in base64 to keep its exact bytes, because a device may check a signature or a hash of a
-    /// restored value.
+    /// Write the value in base64 to keep its exact bytes, because a device may check a signature or
+    /// a hash of a restored value.
     Exact,
 }
 
@@ -144,7 +144,8 @@ pub fn write(
     Ok(())
 }
 
-/// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with spaces is safe.
+/// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with
+/// spaces is safe.
 fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
     if content_type != JSON || !sibling.coding().is_empty() {
         return None;
@@ -154,7 +155,8 @@ fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Optio
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// Refuses a file whose first value is not an export line, and lists the fields that `--key` could name.
+/// Refuses a file whose first value is not an export line, and lists the fields that `--key` could
+/// name.
 pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
@@ -225,8 +227,8 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
         (None, Some(value)) => {
             let kind = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
-            // Check the content type before joining, because text after a line feed in it would be read as the
-            // encoding.
+            // Check the content type before joining, because text after a line feed in it would be
+            // read as the encoding.
             check_content_type(&kind).map_err(|error| reject(error.to_string()))?;
             let content_type =
                 coding::join(&kind, &coding).map_err(|error| reject(error.to_string()))?;

@@ -1,8 +1,8 @@
-//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with an unnamed first
-//! column.
+//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with
+//! an unnamed first column.
 //!
-//! A first row that fits the rows below it is the header. Any other layout is taken only if the sample leaves no doubt,
-//! because a wrong guess stores wrong data without an error.
+//! A first row that fits the rows below it is the header. Any other layout is taken only if the
+//! sample leaves no doubt, because a wrong guess stores wrong data without an error.
 
 mod headless;
 mod subheads;
@@ -21,8 +21,8 @@ use subheads::Subheads;
 const TITLE_LINES_MAX: u32 = 30;
 /// How programs write a missing value.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Names of counter columns. If a header starts with one, rising numbers in the first column are its values, not
-/// unnamed row labels.
+/// Names of counter columns. If a header starts with one, rising numbers in the first column are
+/// its values, not unnamed row labels.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -80,7 +80,8 @@ impl Record {
         self.fields.get(index).map_or("", |field| field.trim())
     }
 
-    /// Whether the row fits a header of this width: it has a field for each column, and no value beyond them.
+    /// Whether the row fits a header of this width: it has a field for each column, and no value
+    /// beyond them.
     fn fits(&self, columns: usize) -> bool {
         self.fields.len() >= columns && self.width() <= columns
     }
@@ -95,8 +96,8 @@ impl Record {
                 .any(|field| field.starts_with(' '))
     }
 
-    /// Whether the row could be a header: it has two or more distinct names, no missing value, and no number outside a
-    /// series. Only its first columns may be unnamed.
+    /// Whether the row could be a header: it has two or more distinct names, no missing value, and
+    /// no number outside a series. Only its first columns may be unnamed.
     fn could_be_header(&self) -> bool {
         let mut names = (0..self.width())
             .map(|index| self.field(index))
@@ -177,8 +178,8 @@ impl Sample<'_> {
     }
 }
 
-/// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within quotes. In a
-/// converted sheet, quoted line breaks do not count, so each row is one line.
+/// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within
+/// quotes. In a converted sheet, quoted line breaks do not count, so each row is one line.
 pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions) -> io::Result<()> {
     let mut is_quoted = false;
     while lines > 0
@@ -195,8 +196,8 @@ pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions)
     Ok(())
 }
 
-/// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is the one that the user or the file
-/// named.
+/// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is the one that
+/// the user or the file named.
 pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<Layout> {
     let first = separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
     let records = first
@@ -233,8 +234,8 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
             .count()
     });
     let margin = margins.min().unwrap_or(0);
-    // Earlier releases stored a single empty column under the name "" if another column was the key. Keep doing so, for
-    // compatibility.
+    // Earlier releases stored a single empty column under the name "" if another column was the
+    // key. Keep doing so, for compatibility.
     let keeps_margin = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && is_regular;
     layout.margin = if keeps_margin { 0 } else { margin };
     if is_regular && !first_fits {
@@ -248,8 +249,8 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
     Ok(layout)
 }
 
-/// How many columns right of the last name have values. The header of a CSV file must have empty fields for them,
-/// because a row that is longer than its header may have an unquoted separator.
+/// How many columns right of the last name have values. The header of a CSV file must have empty
+/// fields for them, because a row that is longer than its header may have an unquoted separator.
 fn unnamed_columns(records: &[Record], shape: &ParseOptions) -> usize {
     let Some((header, rows)) = records.split_first() else {
         return 0;
@@ -267,8 +268,8 @@ fn unnamed_columns(records: &[Record], shape: &ParseOptions) -> usize {
     }
 }
 
-/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last such line and
-/// the line below it could be the header.
+/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the
+/// last such line and the line below it could be the header.
 pub fn count_comment_lines(
     sample: Sample<'_>,
     separator: Option<u8>,
@@ -344,8 +345,8 @@ enum HeaderPosition {
     Below,
 }
 
-/// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin with `#`, and `first`
-/// is the row below them.
+/// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin
+/// with `#`, and `first` is the row below them.
 fn locate_header(
     marked: &[Record],
     first: &Record,
@@ -408,8 +409,9 @@ fn first_row_fits(records: &[Record]) -> bool {
     gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
 }
 
-/// Looks for title lines or an unnamed first column, in a file whose first row does not fit the rows below it or has
-/// one column (`is_single_column`). Returns `None` if it finds neither, and fails if the layout is ambiguous.
+/// Looks for title lines or an unnamed first column, in a file whose first row does not fit the
+/// rows below it or has one column (`is_single_column`). Returns `None` if it finds neither, and
+/// fails if the layout is ambiguous.
 fn find_irregular_layout(
     sample: Sample<'_>,
     separators: &[u8],
@@ -429,7 +431,8 @@ fn find_irregular_layout(
         return Ok(Some(layout.clone()));
     }
 
-    // Check for a header that lacks its first name. A sheet cannot have one, because each name is above its own column.
+    // Check for a header that lacks its first name. A sheet cannot have one, because each name is
+    // above its own column.
     for separator in separators.iter().copied().filter(|_| shape.sheet.is_none()) {
         let records = sample.records(separator);
         let Some((names, rows)) = records.split_first() else {
@@ -544,8 +547,8 @@ fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
     )
 }
 
-/// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly, and `None` if not.
-/// `above` has the number of non-empty fields of each line above it.
+/// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly,
+/// and `None` if not. `above` has the number of non-empty fields of each line above it.
 fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
@@ -597,7 +600,8 @@ fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool)
     (is_certain || outnumbers_titles).then_some(is_certain)
 }
 
-/// Whether the extra field of each row is certainly a row name in front, and not the result of an unquoted separator.
+/// Whether the extra field of each row is certainly a row name in front, and not the result of an
+/// unquoted separator.
 fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));

@@ -1,4 +1,5 @@
-//! Why a file is refused. The full message may quote the file, so common refusals also have a summary that does not.
+//! Why a file is refused. The full message may quote the file, so common refusals also have a
+//! summary that does not.
 
 use std::{fmt, io};
 

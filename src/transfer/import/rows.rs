@@ -23,7 +23,8 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::sources::definition::TableOptions;
 
 const IMPORT_COLUMNS_MAX: usize = 1024;
-/// Limits the total size of the column names. They go into the control state, which every node holds in memory.
+/// Limits the total size of the column names. They go into the control state, which every node
+/// holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// A file is refused if fewer than one in this many of its rows can be stored.
@@ -42,15 +43,16 @@ impl Format {
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // Many programs give plain text these extensions. Real files of these formats are refused later by their
-            // content, with advice.
+            // Many programs give plain text these extensions. Real files of these formats are
+            // refused later by their content, with advice.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
         }
     }
 
-    /// Detects the format from the first bytes of a file. Fails with advice if they are neither text nor a workbook.
+    /// Detects the format from the first bytes of a file. Fails with advice if they are neither
+    /// text nor a workbook.
     pub fn from_content(sample: &[u8]) -> io::Result<Self> {
         let head = compressed::head(compressed::gunzipped(sample)?)?;
         if head.starts_with(ZIP_MAGIC) {
@@ -71,14 +73,16 @@ impl Format {
 #[derive(Debug, Clone)]
 pub struct ParseOptions {
     pub format: Format,
-    /// The field that holds the key, a comma-separated list of fields, or `:row`. `results[].id` also names the array
-    /// with the rows. By default CSV uses the first column, and JSON is read as a Ringfort export.
+    /// The field that holds the key, a comma-separated list of fields, or `:row`. `results[].id`
+    /// also names the array with the rows. By default CSV uses the first column, and JSON is read
+    /// as a Ringfort export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
     /// The sheet of a workbook. The default is the first visible sheet that has data.
     pub sheet: Option<String>,
-    /// The number of lines above the header. By default, title lines are skipped if they are unambiguous.
+    /// The number of lines above the header. By default, title lines are skipped if they are
+    /// unambiguous.
     pub skip_lines: Option<u32>,
     pub table: TableOptions,
 }
@@ -107,7 +111,8 @@ pub struct Rows<R> {
     now_ms: u64,
     /// The definition of the bucket that an export came from.
     definition: Option<exported::SourceBucket>,
-    /// The lines skipped before the JSON values. They are added to the JSON reader's line numbers, which start at 1.
+    /// The lines skipped before the JSON values. They are added to the JSON reader's line numbers,
+    /// which start at 1.
     skipped: u64,
     /// Rows so far, including rejected ones.
     count: u64,
@@ -136,8 +141,8 @@ struct Header {
     notes: Vec<String>,
     /// Empty columns left of the table.
     margin: usize,
-    /// The number of fields in the header row, including empty ones. `None` for a sheet, whose values are always
-    /// aligned.
+    /// The number of fields in the header row, including empty ones. `None` for a sheet, whose
+    /// values are always aligned.
     fields: Option<usize>,
     /// The file has a byte order mark, as spreadsheets write it, so `="007"` means the text 007.
     has_bom: bool,
@@ -195,7 +200,8 @@ impl<R: Read> Rows<R> {
         }
     }
 
-    /// Takes the definition of the bucket that an export came from. `None` until the line that has it was read.
+    /// Takes the definition of the bucket that an export came from. `None` until the line that has
+    /// it was read.
     pub fn take_definition(&mut self) -> Option<exported::SourceBucket> {
         self.definition.take()
     }
@@ -280,7 +286,8 @@ impl<R: Read> Rows<R> {
     }
 }
 
-/// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the number skipped.
+/// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the
+/// number skipped.
 pub(super) fn open_text<R: Read>(
     from: R,
     shape: &ParseOptions,
@@ -310,8 +317,8 @@ fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
     }
 }
 
-/// If too few rows are valid, returns the text to append to the first row error when the file is refused. Returns
-/// `None` if enough are valid.
+/// If too few rows are valid, returns the text to append to the first row error when the file is
+/// refused. Returns `None` if enough are valid.
 pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) -> Option<String> {
     let advice = if format == Format::Csv {
         format!("; {SKIP_ADVICE}")
@@ -483,7 +490,8 @@ fn open_headless_table<R: Read>(
     })
 }
 
-/// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
+/// Parses the `sep=;` line that some programs write before the header. Returns the separator and
+/// the line's length.
 fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
     let Some((first, after)) = text.split_at_checked(4) else {
         return (None, 0);
@@ -544,8 +552,8 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
         return Err(width_mismatch(fields.len()));
     }
 
-    // Keep a few values right of the last named column, such as a remark. But reject a row with more fields than the
-    // header row, because it may have an unquoted separator.
+    // Keep a few values right of the last named column, such as a remark. But reject a row with
+    // more fields than the header row, because it may have an unquoted separator.
     let unnamed: Vec<_> = (width..fields.len())
         .filter(has_text)
         .map(|at| (at, format!("column_{}", at - margin + 1)))
@@ -642,7 +650,8 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
     }
 }
 
-/// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for byte.
+/// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
+/// byte.
 fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
     let key = key_of(&parse_fields(text)?, key, number).map_err(|reason| (1, reason))?;
     Ok(Entry {
@@ -651,8 +660,8 @@ fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> 
     })
 }
 
-/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. `number` is the value of
-/// `:row`.
+/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names.
+/// `number` is the value of `:row`.
 pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
     let part = |name: &str| match find(fields, name) {
         Some(value) => scalar_text(value)
@@ -693,8 +702,8 @@ fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
     find(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
 }
 
-/// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its types, such as `{"$oid":
-/// "…"}`.
+/// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its
+/// types, such as `{"$oid": "…"}`.
 fn scalar_text(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),

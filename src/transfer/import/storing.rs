@@ -26,7 +26,8 @@ use ringfort_runtime::lease::LeaseWatch;
 /// The most row errors that a report lists. Further ones are only counted.
 const IMPORT_ERRORS_MAX: usize = 100;
 
-/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, timestamp and operation record.
+/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, timestamp and
+/// operation record.
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
@@ -66,7 +67,8 @@ impl Progress {
             rows: self.rows,
         }) {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
-            // An event may be dropped if the channel is full, because the next one has newer numbers.
+            // An event may be dropped if the channel is full, because the next one has newer
+            // numbers.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
         }
     }
@@ -77,7 +79,8 @@ pub struct ImportWriter {
     kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
-    /// The pending writes, each with its line number and its weight, which counts against [`IMPORT_BYTES_IN_FLIGHT`].
+    /// The pending writes, each with its line number and its weight, which counts against
+    /// [`IMPORT_BYTES_IN_FLIGHT`].
     in_flight: VecDeque<(u64, usize, RowWrite)>,
     /// The total weight of `in_flight`.
     weight: usize,
@@ -106,7 +109,8 @@ impl ImportWriter {
         }
     }
 
-    /// Sets the lease of the task that runs the import. Each row then starts only while that lease is valid.
+    /// Sets the lease of the task that runs the import. Each row then starts only while that lease
+    /// is valid.
     pub fn with_lease(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
     }
@@ -159,7 +163,8 @@ impl ImportWriter {
         )
     }
 
-    /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits of a normal write.
+    /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits
+    /// of a normal write.
     pub fn import_entry(
         &mut self,
         line: u64,
@@ -173,8 +178,8 @@ impl ImportWriter {
         }
     }
 
-    /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas can produce such
-    /// rows.
+    /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas
+    /// can produce such rows.
     pub fn restore_entry(
         &mut self,
         line: u64,
@@ -240,8 +245,9 @@ impl ImportWriter {
         Ok(())
     }
 
-    /// Normalizes a row to what its bucket would return, so that a second import finds it unchanged. Also returns the
-    /// write limit that it exceeds, if any. Fails if the bucket cannot hold it at all.
+    /// Normalizes a row to what its bucket would return, so that a second import finds it
+    /// unchanged. Also returns the write limit that it exceeds, if any. Fails if the bucket cannot
+    /// hold it at all.
     fn normalize(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
@@ -285,7 +291,8 @@ impl ImportWriter {
         }
 
         let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
-        // The limits apply separately to the fields that replicas merge and to the strongly consistent ones.
+        // The limits apply separately to the fields that replicas merge and to the strongly
+        // consistent ones.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
                 let (merged, strong) = map::split(&json, names);
@@ -313,7 +320,8 @@ impl ImportWriter {
         )
     }
 
-    /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or fails if it is lost.
+    /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or
+    /// fails if it is lost.
     pub fn begin_row(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
             lease.block_until_valid()?;

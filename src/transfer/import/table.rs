@@ -1,5 +1,5 @@
-//! Our own CSV reader. The `csv` crate silently accepts an unclosed quote or text after a closing one, and reports
-//! wrong line numbers with CR LF.
+//! Our own CSV reader. The `csv` crate silently accepts an unclosed quote or text after a closing
+//! one, and reports wrong line numbers with CR LF.
 
 use std::io;
 use std::io::BufRead;
@@ -98,7 +98,8 @@ impl<R: BufRead> CsvReader<R> {
         }
     }
 
-    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from` begins.
+    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from`
+    /// begins.
     pub fn from_sheet(from: R, row: u64) -> Self {
         Self {
             is_sheet: true,
@@ -106,7 +107,8 @@ impl<R: BufRead> CsvReader<R> {
         }
     }
 
-    /// Like [`Self::new`], starting at the header row, which shows whether a space follows each separator.
+    /// Like [`Self::new`], starting at the header row, which shows whether a space follows each
+    /// separator.
     pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
         let header = from
             .fill_buf()?
@@ -146,7 +148,8 @@ impl<R: BufRead> CsvReader<R> {
         let mut follows_blank_line = false;
         loop {
             let row = self.read_row()?;
-            // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only spaces.
+            // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only
+            // spaces.
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
                 return Ok(row.map(|row| RowInfo {
                     follows_blank_line,
@@ -242,7 +245,8 @@ impl<R: BufRead> CsvReader<R> {
     }
 }
 
-/// Detects the separator that splits the header and the rows alike. Fails if several fit, or the first row is a title.
+/// Detects the separator that splits the header and the rows alike. Fails if several fit, or the
+/// first row is a title.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut columns_below_title = None;

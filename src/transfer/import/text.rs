@@ -1,5 +1,5 @@
-//! Decodes an imported file to UTF-8. If its encoding is neither named nor certain, the file is refused with advice and
-//! the position of the first invalid byte.
+//! Decodes an imported file to UTF-8. If its encoding is neither named nor certain, the file is
+//! refused with advice and the position of the first invalid byte.
 
 use std::io;
 use std::io::{BufRead, Read};
@@ -13,8 +13,8 @@ use crate::import::refusal::summarized_error;
 /// Bytes read and decoded at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The upper half of the Western European DOS code page. Spreadsheets use it for "CSV (MS-DOS)", but the Encoding
-/// Standard and `encoding_rs` lack it.
+/// The upper half of the Western European DOS code page. Spreadsheets use it for "CSV (MS-DOS)",
+/// but the Encoding Standard and `encoding_rs` lack it.
 const CODE_PAGE_850: &str = "ÇüéâäàåçêëèïîìÄÅÉæÆôöòûùÿÖÜø£Ø×ƒáíóúñÑªº¿®¬½¼¡«»░▒▓│┤ÁÂÀ©╣║╗╝¢¥┐└┴┬├─┼ãÃ╚╔╩╦╠═╬¤ðÐÊËÈıÍÎÏ┘┌█▄¦Ì▀ÓßÔÒõÕµþÞÚÛÙýÝ¯´\u{ad}±‗¾¶§÷¸°¨·¹³²■\u{a0}";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,8 @@ const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
     ),
 ];
 
-/// The tags that web pages begin with. Not every tag counts, because some CSV headers look like `<TICKER>,<DATE>`.
+/// The tags that web pages begin with. Not every tag counts, because some CSV headers look like
+/// `<TICKER>,<DATE>`.
 const PAGE_TAGS: [&str; 14] = [
     "html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form",
     "h1", "p", "error",
@@ -107,7 +108,8 @@ pub struct TextReader<R> {
 }
 
 impl<R: Read> TextReader<R> {
-    /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark overrides `named`.
+    /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark
+    /// overrides `named`.
     pub fn open(from: R, named: Option<Encoding>) -> io::Result<Self> {
         let mut text = Self {
             from,
@@ -159,8 +161,8 @@ impl<R: Read> TextReader<R> {
         self.has_bom
     }
 
-    /// The upcoming text, and whether the file ends with it. Unlike `fill_buf`, it appends the next chunk if the
-    /// current one is partly consumed.
+    /// The upcoming text, and whether the file ends with it. Unlike `fill_buf`, it appends the next
+    /// chunk if the current one is partly consumed.
     pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
         if self.text_offset > 0 && !self.finished {

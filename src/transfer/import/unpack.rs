@@ -1,4 +1,5 @@
-//! Prepares an uploaded file for reading: checks its decompressed size, and converts a workbook to CSV.
+//! Prepares an uploaded file for reading: checks its decompressed size, and converts a workbook to
+//! CSV.
 
 use std::fs::File;
 use std::io;
@@ -20,8 +21,8 @@ pub(crate) struct UnpackedFile {
     pub notes: Vec<String>,
 }
 
-/// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if the file unpacks
-/// beyond the limit or is damaged, the sheet is missing, or the disk is full.
+/// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if
+/// the file unpacks beyond the limit or is damaged, the sheet is missing, or the disk is full.
 pub fn unpack(file: File, shape: ParseOptions, disk: &DataDisk) -> Result<UnpackedFile, NodeError> {
     prepare(file, shape, disk).map_err(|error| match error.downcast::<NodeError>() {
         Ok(error) => error,
@@ -34,7 +35,8 @@ fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<U
     let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
     if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
         if is_gzip {
-            // Check the size limit by decompressing only, which is much faster than parsing the rows.
+            // Check the size limit by decompressing only, which is much faster than parsing the
+            // rows.
             io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
         }
         return match &shape.sheet {
@@ -77,7 +79,8 @@ fn rewound(mut file: &File) -> io::Result<&File> {
     Ok(file)
 }
 
-/// A temporary file whose writes fail if it exceeds `limit` or disk space is low. Disk errors wrap a [`NodeError`].
+/// A temporary file whose writes fail if it exceeds `limit` or disk space is low. Disk errors wrap
+/// a [`NodeError`].
 struct LimitedTempFile<'d> {
     file: File,
     bytes: u64,

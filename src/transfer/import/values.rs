@@ -1,5 +1,5 @@
-//! Splits a JSON file into values: one per line, the elements of an array, or values that span lines. The array may be
-//! a field of an enclosing object.
+//! Splits a JSON file into values: one per line, the elements of an array, or values that span
+//! lines. The array may be a field of an enclosing object.
 
 use std::io;
 use std::io::BufRead;
@@ -65,8 +65,8 @@ impl<R: BufRead> JsonSplitter<R> {
         })
     }
 
-    /// Reads the elements of the array at `path`. If the file has several objects, such as the pages of an API
-    /// response, the array of each is read.
+    /// Reads the elements of the array at `path`. If the file has several objects, such as the
+    /// pages of an API response, the array of each is read.
     pub fn open_nested_array(from: R, bytes_max: usize, path: &str) -> Self {
         let inside = NestedArray {
             path: path.to_owned(),
@@ -204,7 +204,8 @@ impl<R: BufRead> JsonSplitter<R> {
                 let is_separator = depth == 0
                     && !in_string
                     && (byte.is_ascii_whitespace() || b",]".contains(byte));
-                // Leave the byte after an element for `find_element`, because it may close the array.
+                // Leave the byte after an element for `find_element`, because it may close the
+                // array.
                 if is_separator && self.inside.is_some() {
                     is_value_complete = true;
                     break;

@@ -1,4 +1,5 @@
-//! Writes one sheet of an `.xlsx` workbook as CSV, cell by cell. Row N of the sheet becomes row N of the CSV.
+//! Writes one sheet of an `.xlsx` workbook as CSV, cell by cell. Row N of the sheet becomes row N
+//! of the CSV.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -16,7 +17,8 @@ use crate::import::{archive, digits};
 pub const SAVE_AS_CSV_ADVICE: &str = "save the sheet as \"CSV UTF-8\"";
 /// The most columns that an `.xlsx` sheet can have.
 const COLUMNS_MAX: usize = 16_384;
-/// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
+/// Rows are padded to at most this many fields, so that one stray cell far to the right does not
+/// inflate every row.
 const PADDED_FIELDS_MAX: usize = 2048;
 /// Limits the text of one row, which is held in memory. A longer row could not be stored.
 const ROW_BYTES_MAX: usize = 16 << 20;
@@ -41,8 +43,8 @@ pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
     ))
 }
 
-/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report. Fails
-/// if the sheet is missing or empty.
+/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for
+/// the report. Fails if the sheet is missing or empty.
 pub fn write_csv(
     file: &File,
     shape: &ParseOptions,
@@ -79,8 +81,8 @@ pub fn write_csv(
         return Ok((name.clone(), None));
     }
 
-    // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a small file could
-    // cause unbounded reading.
+    // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a
+    // small file could cause unbounded reading.
     let visible = sheets
         .iter()
         .filter(|(_, is_visible)| *is_visible)
@@ -134,7 +136,8 @@ impl Preview {
         Ok(Self(rows))
     }
 
-    /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels with their values.
+    /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels
+    /// with their values.
     fn is_cover(&self, key: Option<&str>) -> bool {
         self.0.first().is_some_and(|title| title.len() == 1)
             && self.0.len() <= COVER_ROWS_MAX
@@ -160,7 +163,8 @@ impl Preview {
     }
 }
 
-/// Refuses to choose a sheet if it looks like a cover page, or if one of the `later` sheets continues its table.
+/// Refuses to choose a sheet if it looks like a cover page, or if one of the `later` sheets
+/// continues its table.
 fn check_choice(
     workbook: &mut Workbook<'_>,
     name: &str,
@@ -191,7 +195,8 @@ fn check_choice(
     Ok(())
 }
 
-/// Refuses a sheet with a formula whose result was not saved. A program that cannot calculate writes none, or 0 for all.
+/// Refuses a sheet with a formula whose result was not saved. A program that cannot calculate
+/// writes none, or 0 for all.
 fn check_formulas(
     workbook: &mut Workbook<'_>,
     name: &str,
@@ -328,13 +333,15 @@ fn write_sheet(
     Ok(widest > 0)
 }
 
-/// A sheet omits empty cells, so a row is padded to the widest one so far, which includes the header.
+/// A sheet omits empty cells, so a row is padded to the widest one so far, which includes the
+/// header.
 fn write_row(fields: &[Cow<'_, str>], widest: usize, to: &mut impl Write) -> io::Result<()> {
     for at in 0..fields.len().max(widest.min(PADDED_FIELDS_MAX)) {
         if at > 0 {
             to.write_all(b",")?;
         }
-        // With quotes around every text, nothing in a cell can look like a file's signature or a separator.
+        // With quotes around every text, nothing in a cell can look like a file's signature or a
+        // separator.
         if let Some(field) = fields.get(at).filter(|field| !field.is_empty()) {
             write!(to, "\"{}\"", field.replace('"', "\"\""))?;
         }

@@ -1,5 +1,5 @@
-//! JSON files whose rows are inside an object, such as `{"count":2,"results":[…]}`. The object may be far larger than a
-//! row, so it is scanned and never held in memory.
+//! JSON files whose rows are inside an object, such as `{"count":2,"results":[…]}`. The object may
+//! be far larger than a row, so it is scanned and never held in memory.
 
 use std::io;
 use std::io::BufRead;
@@ -17,8 +17,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// The most arrays that are considered as the source of the rows.
 const ARRAYS_MAX: usize = 16;
 
-/// Names of arrays that are not taken for rows. A web service that fails responds with such an array in place of its
-/// data.
+/// Names of arrays that are not taken for rows. A web service that fails responds with such an
+/// array in place of its data.
 const IGNORED_ARRAYS: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
 /// Scans JSON for arrays that are nested only in objects, not in other arrays.
@@ -37,8 +37,8 @@ pub struct WrapperScanner {
 }
 
 impl WrapperScanner {
-    /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`, or calls
-    /// [`Self::skip_array`].
+    /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`,
+    /// or calls [`Self::skip_array`].
     pub fn next_array(
         &mut self,
         from: &mut impl BufRead,
@@ -71,7 +71,8 @@ impl WrapperScanner {
         self.skip_depth = 1;
     }
 
-    /// Advances the scanner by one byte. Returns whether that byte opens an array that is not being skipped.
+    /// Advances the scanner by one byte. Returns whether that byte opens an array that is not being
+    /// skipped.
     fn scan_byte(&mut self, byte: u8) -> bool {
         if self.in_string {
             self.in_string = self.is_escaped || byte != b'"';
@@ -138,8 +139,8 @@ fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
     })
 }
 
-/// Finds the `--key` that reads the rows nested in a file that is a single object. `None` if it has no array of
-/// objects. Fails if no array has `key`, or several do.
+/// Finds the `--key` that reads the rows nested in a file that is a single object. `None` if it has
+/// no array of objects. Fails if no array has `key`, or several do.
 pub fn find_nested_key<R: BufRead>(
     open: impl Fn() -> io::Result<R>,
     key: Option<&str>,

@@ -1,4 +1,5 @@
-//! The audit of changes: who, from where, what; chained, checked where it is read, whole after restarts.
+//! The audit of changes: who, from where, what; chained, checked where it is read, whole after
+//! restarts.
 
 use std::process::Stdio;
 

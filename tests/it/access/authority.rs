@@ -1,4 +1,5 @@
-//! Pins keep the copy of a removed machine out, and the authority is replaced while the cluster serves.
+//! Pins keep the copy of a removed machine out, and the authority is replaced while the cluster
+//! serves.
 
 use std::cell::Cell;
 use std::fs;
@@ -25,7 +26,8 @@ use crate::support::peers::RecordingInbox;
 use crate::support::timing::throttle;
 use crate::support::{Ended, Node, call, client, command, ended, eventually};
 
-/// Machines with HTTPS that come back at their addresses, and with their first join tokens, as containers do.
+/// Machines with HTTPS that come back at their addresses, and with their first join tokens, as
+/// containers do.
 struct Site {
     nodes: Vec<Node>,
     words: Vec<String>,
@@ -294,7 +296,8 @@ async fn a_member_that_was_away_accepts_a_newer_one_while_all_that_it_knows_are_
     );
 }
 
-/// Writes over new connections until it is told to stop. A request that fails goes to the next machine.
+/// Writes over new connections until it is told to stop. A request that fails goes to the next
+/// machine.
 async fn write(
     devices: &[Client],
     writer: usize,

@@ -1,5 +1,5 @@
-//! Access ends where it should: errors reveal no values, and removing a token, user, password or machine ends what came
-//! from it.
+//! Access ends where it should: errors reveal no values, and removing a token, user, password or
+//! machine ends what came from it.
 
 use std::path::Path;
 

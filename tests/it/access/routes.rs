@@ -1,6 +1,6 @@
-//! The route matrix: every row of every face against everything that must not get in, each with the exact status that
-//! the row's need says, and nothing changed by any of it. New rows are picked up by themselves; the rules are written
-//! here a second time, not taken from the gate.
+//! The route matrix: every row of every face against everything that must not get in, each with the
+//! exact status that the row's need says, and nothing changed by any of it. New rows are picked up
+//! by themselves; the rules are written here a second time, not taken from the gate.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,8 @@ use tokio::task::JoinHandle;
 
 use crate::support::{eventually, node};
 
-/// A row and whether its face is for browsers, which are shown the way to the sign-in instead of a 401.
+/// A row and whether its face is for browsers, which are shown the way to the sign-in instead of
+/// a 401.
 #[derive(Clone, Copy)]
 struct Row {
     route: &'static Route,
@@ -250,7 +251,8 @@ impl House {
         }
     }
 
-    /// What a stranger gets at a raw path: 404 or 405, the row's 401, or for what is open a refusal of the change.
+    /// What a stranger gets at a raw path: 404 or 405, the row's 401, or for what is open a refusal
+    /// of the change.
     async fn stranger(
         &mut self,
         case: &'static str,
@@ -750,9 +752,10 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];
 
-/// What is about one person's browser and nothing else, so that a token has no use for it: who sits in front of it, the
-/// password that whoever sits there knows, and how the page looks. The first user of all is made with the code that the
-/// owner reads; whoever has the control socket needs none and makes users by `PUT /v1/users/{name}`.
+/// What is about one person's browser and nothing else, so that a token has no use for it: who sits
+/// in front of it, the password that whoever sits there knows, and how the page looks. The first
+/// user of all is made with the code that the owner reads; whoever has the control socket needs
+/// none and makes users by `PUT /v1/users/{name}`.
 const OF_A_BROWSER: &[&str] = &[
     "/sign-in",
     "/sign-in/link/{code}",

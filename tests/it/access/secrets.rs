@@ -1,5 +1,6 @@
-//! No secret is anywhere where somebody reads what went wrong: planted in every place where one can be, looked for in every
-//! form, in everything that is kept and told. What finds them is shown to find what is there.
+//! No secret is anywhere where somebody reads what went wrong: planted in every place where one can
+//! be, looked for in every form, in everything that is kept and told. What finds them is shown to
+//! find what is there.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,8 +23,8 @@ use crate::support::{Ask, Ended, Node, call, client, command, ended, eventually}
 /// What may be seen, and is: who looks finds it.
 const CONTROL: &str = "c0ntr0l-b0cket";
 
-/// Every way in which bytes may be written: as they are, in base64 of both alphabets wherever in it they begin, in
-/// hexadecimal, and as in an address.
+/// Every way in which bytes may be written: as they are, in base64 of both alphabets wherever in it
+/// they begin, in hexadecimal, and as in an address.
 fn forms(secret: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let url = |plain: &str| {
@@ -276,8 +277,8 @@ async fn use_everywhere(said: &SentSecrets<'_>, node: &Node, callers: &[&Client]
     }
 }
 
-/// Bytes of each private key, out of its secret part: what is before is the same in every key of its kind (PKCS#8 with
-/// P-256 or Ed25519), what is behind is the public key.
+/// Bytes of each private key, out of its secret part: what is before is the same in every key of
+/// its kind (PKCS#8 with P-256 or Ed25519), what is behind is the public key.
 fn private_keys(house: &House) -> Vec<(&'static str, Vec<u8>)> {
     let mut kept = BTreeMap::new();
     house
@@ -313,7 +314,8 @@ fn private_keys(house: &House) -> Vec<(&'static str, Vec<u8>)> {
     keys
 }
 
-/// Uses each secret where it belongs and where it does not, and everything by name. Returns them, each with what it is.
+/// Uses each secret where it belongs and where it does not, and everything by name. Returns them,
+/// each with what it is.
 async fn plant(house: &House) -> Vec<(&'static str, Vec<u8>)> {
     let node = &house.nodes[0];
     let url = plain_url(&house.nodes[0]).await;
@@ -402,7 +404,8 @@ async fn plant(house: &House) -> Vec<(&'static str, Vec<u8>)> {
     planted
 }
 
-/// Has the first node fail twice while it does what is asked with secrets: once it goes on, once it does not.
+/// Has the first node fail twice while it does what is asked with secrets: once it goes on, once it
+/// does not.
 async fn fail_twice(house: &House) {
     let drill = house.dir.path().join("drill");
     let node = &house.nodes[0];

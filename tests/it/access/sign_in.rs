@@ -1,5 +1,5 @@
-//! How people get in and out: passwords, the first run, one-time links, sessions and their ends, and the audit of it.
-//! The node runs in this process, so that a test can come from any address.
+//! How people get in and out: passwords, the first run, one-time links, sessions and their ends,
+//! and the audit of it. The node runs in this process, so that a test can come from any address.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -57,7 +57,8 @@ fn is_in(node: &Node, session: &Session) -> bool {
         .is_ok()
 }
 
-/// Of guesses in a row, six are looked at, and one more after each wait that passed meanwhile: 1 s, 2 s, 4 s and so on.
+/// Of guesses in a row, six are looked at, and one more after each wait that passed meanwhile: 1 s,
+/// 2 s, 4 s and so on.
 #[track_caller]
 fn few_were_looked_at(wrong: usize, took: Duration) {
     let waits = (took.as_secs() + 1).ilog2().max(1) as usize;
@@ -65,7 +66,8 @@ fn few_were_looked_at(wrong: usize, took: Duration) {
     assert_speed(wrong <= 7, format!("{wrong} in {took:?}"));
 }
 
-/// Guesses on until the wait is so long that the next attempt falls into it, also on a busy machine.
+/// Guesses on until the wait is so long that the next attempt falls into it, also on a busy
+/// machine.
 async fn guess_until_the_wait_is_long(guess: impl AsyncFn() -> SignInError) {
     eventually("a long wait", async || {
         matches!(guess().await, SignInError::TooMany { retry_after_s: 4.. }).then_some(())
@@ -564,7 +566,8 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
             .unwrap()
     ));
 
-    // One after another from ever new addresses, which no wait slows down: text and time tell nothing.
+    // One after another from ever new addresses, which no wait slows down: text and time tell
+    // nothing.
     let mut took = [Vec::new(), Vec::new()];
     let mut worked = [Vec::new(), Vec::new()];
     for guess in 0..128_u32 {

@@ -1,5 +1,5 @@
-//! HTTPS as its users meet it: the first contact by a fingerprint, versions, names, who is refused, a new certificate
-//! without a restart.
+//! HTTPS as its users meet it: the first contact by a fingerprint, versions, names, who is refused,
+//! a new certificate without a restart.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -66,8 +66,8 @@ fn fails(ended: &Ended, code: i32, says: &str) {
     );
 }
 
-/// What the owner's commands print for people elsewhere leads to the node, and a machine that it invites is reached in the
-/// same way.
+/// What the owner's commands print for people elsewhere leads to the node, and a machine that it
+/// invites is reached in the same way.
 fn prints_addresses_that_can_be_opened(owner: impl Fn(&[&str]) -> Ended) {
     assert!(
         owner(&["claim-code"])
@@ -328,7 +328,8 @@ async fn both_versions_and_both_protocols_are_spoken_and_nothing_older() {
             .await
             .is_err()
     );
-    // A later start shows the same certificate: who has accepted it in a browser is not asked again.
+    // A later start shows the same certificate: who has accepted it in a browser is not asked
+    // again.
     let before = shown(&url, &ca).await;
     let data = node.data.clone();
     let mut node = node;
@@ -357,8 +358,8 @@ async fn stop_during_a_handshake(node: &mut Node, url: &str) {
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
 
-    // The handshake timeout is as long as the shutdown grace period. If it was the timeout that closed the
-    // connection, a request that stays open a little longer outlasts the grace period.
+    // The handshake timeout is as long as the shutdown grace period. If it was the timeout that
+    // closed the connection, a request that stays open a little longer outlasts the grace period.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     drop(in_flight);
     assert!(node.wait().success());

@@ -1,5 +1,5 @@
-//! Files that TLS and the configuration are made of, as careless or hostile hands leave them: each is refused or mended,
-//! with a sentence.
+//! Files that TLS and the configuration are made of, as careless or hostile hands leave them: each
+//! is refused or mended, with a sentence.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -474,7 +474,8 @@ async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_wh
         let ca_pem = std::fs::read_to_string(data.join("identity/ca.pem")).unwrap();
         std::fs::write(&server, key.serialize_pem() + &certificate.pem() + &ca_pem).unwrap();
     };
-    // Release 0.2.0 did not repeat addresses as DNS names: such a certificate is replaced, however long it lasts.
+    // Release 0.2.0 did not repeat addresses as DNS names: such a certificate is replaced, however
+    // long it lasts.
     write(params.clone(), 300);
     let node = Node::start_saying(&data, &[], &listen).await;
     assert_ne!(
@@ -494,7 +495,8 @@ async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_wh
     write(params, 10);
     let node = Node::start_saying(&data, &[], &listen).await;
     let renewed = fingerprint(&node).await;
-    // Certificates have whole seconds, so the renewed one may end a moment before `now` and its days.
+    // Certificates have whole seconds, so the renewed one may end a moment before `now` and its
+    // days.
     let days = (renewed["not_after_ms"].as_u64().unwrap() / 1000 + 1 - now.as_secs()) / 86_400;
     assert!(
         (395..=397).contains(&days) && renewed["names"] == first["names"],

@@ -1,4 +1,5 @@
-//! The safe defaults of an app: `once` keys, outages of its servers, compressed bodies, the site's own values and bound tokens.
+//! The safe defaults of an app: `once` keys, outages of its servers, compressed bodies, the site's
+//! own values and bound tokens.
 
 use std::io::Read;
 

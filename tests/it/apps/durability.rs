@@ -1,4 +1,5 @@
-//! An app loses no acknowledged work through a backup, a restore, a rollback, a full disk or a wrong clock.
+//! An app loses no acknowledged work through a backup, a restore, a rollback, a full disk or a
+//! wrong clock.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -260,8 +261,8 @@ async fn restored_work_waits_for_the_admin_and_for_its_server() {
     assert_eq!(get(&owner, "app").await["to_do"], json!([]));
 }
 
-/// The file is from a node whose clock was in the year 2100 for one call, and where the saved timer later put this job.
-/// Its app has dropped the queue `old`, for which object `b` still holds a job.
+/// The file is from a node whose clock was in the year 2100 for one call, and where the saved timer
+/// later put this job. Its app has dropped the queue `old`, for which object `b` still holds a job.
 #[tokio::test]
 async fn a_backup_of_format_4_keeps_job_ids_versions_and_puts_of_earlier_versions() {
     let dir = tempfile::tempdir().unwrap();

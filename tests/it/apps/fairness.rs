@@ -1,4 +1,5 @@
-//! One device can neither hold up the others nor write beyond its volume, and each faulty one is reported.
+//! One device can neither hold up the others nor write beyond its volume, and each faulty one is
+//! reported.
 
 use futures_util::future::join_all;
 use ringfort::base::codec;

@@ -1,4 +1,5 @@
-//! An app that loops, hogs memory, dies or quotes a device harms neither its node nor the device's privacy.
+//! An app that loops, hogs memory, dies or quotes a device harms neither its node nor the device's
+//! privacy.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -60,7 +61,8 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
             let reason = reports(&owner, before + 1).await[0]["reason"].to_string();
             assert_eq!(get(&device, "/app/version").await.status, 200);
             assert_within(3, began.elapsed(), name);
-            // An interrupt between two promise jobs finds no stack, and a built-in function allows none.
+            // An interrupt between two promise jobs finds no stack, and a built-in function allows
+            // none.
             let has_place = status == 500 && !["promises", "search"].contains(&name);
             let line = PROBE
                 .lines()

@@ -1,4 +1,5 @@
-//! Jobs that put into full groups neither wait for each other nor repeat for ever. Four large jobs fill a group.
+//! Jobs that put into full groups neither wait for each other nor repeat for ever. Four large jobs
+//! fill a group.
 
 use ringfort::cli::client::Client;
 use serde_json::json;

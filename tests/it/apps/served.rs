@@ -23,8 +23,8 @@ async fn put_note(site: &WebSite, key: &str) {
     );
 }
 
-/// Checks that the stream ends, without a change that is made from now on. The key must be new, because a stream can
-/// get a change that was made just before it opened.
+/// Checks that the stream ends, without a change that is made from now on. The key must be new,
+/// because a stream can get a change that was made just before it opened.
 async fn assert_ends(site: &WebSite, stream: Answer, key: &str, reason: &str) {
     put_note(site, key).await;
     let rest = tokio::time::timeout(TIMEOUT, Reply::read(stream))

@@ -1,4 +1,5 @@
-//! A restored cluster is a copy that contacts no server, and the values of an encrypted backup stay encrypted.
+//! A restored cluster is a copy that contacts no server, and the values of an encrypted backup stay
+//! encrypted.
 
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::TcpListener;

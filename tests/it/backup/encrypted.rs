@@ -15,7 +15,8 @@ const MANUAL: &str = include_str!("../../../docs/operation/backup.md");
 const FILE: &str = "site.backup.gz.age";
 const DAY_MS: u64 = 86_400_000;
 
-/// Sends the console's form with files from beside the node. A browser sends an empty part where none was chosen.
+/// Sends the console's form with files from beside the node. A browser sends an empty part where
+/// none was chosen.
 async fn restore_by_form(node: &Node, file: &str, key: Option<&str>) -> Reply {
     let part = |field: &str, file: Option<&str>| {
         let name = file.unwrap_or_default();

@@ -90,7 +90,8 @@ async fn a_restore_whose_machine_dies_is_finished_on_another_and_keeps_acknowled
     cluster.signal(0, Signal::KILL);
     let admin = cluster.client(1);
     wait_for_alarm(&admin, true).await;
-    // The third machine may lack the last changes of the dead leader, and gets them from the next one.
+    // The third machine may lack the last changes of the dead leader, and gets them from the next
+    // one.
     let other = async || ask(&admin, "PUT", "/v1/buckets/other", "{}").await.status;
     eventually("a new leader", async || (other().await < 300).then_some(())).await;
     let device = client(&cluster.urls()[2], Some(&token));
@@ -247,7 +248,8 @@ async fn a_backup_that_was_unpacked_or_compressed_again_gives_the_same_values() 
     );
 }
 
-/// Returns when the restore has ended and the device has written [`LAST`], which it never finds absent.
+/// Returns when the restore has ended and the device has written [`LAST`], which it never finds
+/// absent.
 async fn restore_while_a_device_writes(admin: &Client, device: &Client, file: Vec<u8>) -> Reply {
     let has_ended = Cell::new(false);
     let restore = async {

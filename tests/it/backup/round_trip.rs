@@ -1,4 +1,5 @@
-//! Backups of a real node and of a cluster that goes on serving, into another one; and files that are none.
+//! Backups of a real node and of a cluster that goes on serving, into another one; and files that
+//! are none.
 
 use std::io::{Read, Write};
 
@@ -245,7 +246,8 @@ async fn a_backup_of_three_machines_under_writes_has_all_that_was_acknowledged_b
     );
 }
 
-/// A backup of format 1, as release 0.1.0 wrote it. It is never made anew: what it has must come back from every later release.
+/// A backup of format 1, as release 0.1.0 wrote it. It is never made anew: what it has must come
+/// back from every later release.
 #[tokio::test]
 async fn a_backup_of_format_one_is_restored_for_ever() {
     const TOKEN: &str = "rf_OEuO91w_uptIx5xX7ZFr56oNotSjXXQUi-vqXfZ-cjg";
@@ -319,7 +321,8 @@ async fn a_backup_with_a_prefix_bucket_and_one_left_out_is_restored_for_ever() {
     );
 }
 
-/// Format 2 with a strong bucket, a register with a refused state, and a sink with an undelivered change. It is never made anew.
+/// Format 2 with a strong bucket, a register with a refused state, and a sink with an undelivered
+/// change. It is never made anew.
 #[tokio::test]
 async fn a_backup_with_a_register_and_a_sink_is_restored_for_ever() {
     let dir = tempfile::tempdir().unwrap();

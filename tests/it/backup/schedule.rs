@@ -1,4 +1,5 @@
-//! Which files a scheduled backup counts and prunes, and how a backup meets a full disk or a missing machine.
+//! Which files a scheduled backup counts and prunes, and how a backup meets a full disk or a
+//! missing machine.
 
 use hyper::Method;
 use ringfort::base::time::WallTime;

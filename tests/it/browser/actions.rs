@@ -262,7 +262,8 @@ async fn a_theme_is_chosen_shown_and_kept() {
     browser.click("#theme button:text(Dark)").await;
     browser.until("dark", &lightness("< 128")).await;
     browser.until("the choice was sent", SENT).await;
-    // The choice is a cookie of the server's: it holds for the next page, against what the system prefers.
+    // The choice is a cookie of the server's: it holds for the next page, against what the system
+    // prefers.
     house.go("/data").await;
     browser.until("dark", &lightness("< 128")).await;
     assert_eq!(

@@ -1,4 +1,5 @@
-//! An app's own pages in a browser: a build of Vite, their isolation from the console, and the live pages that we ship.
+//! An app's own pages in a browser: a build of Vite, their isolation from the console, and the live
+//! pages that we ship.
 
 use std::fs;
 use std::path::Path;
@@ -110,7 +111,8 @@ async fn a_page_cannot_use_an_admins_session_and_an_upload_never_runs() {
     set(&house.node.owner(), "cors_origins", &pages).await;
     a_page_changes_nothing(&house, &pages).await;
     uploads_never_run(&house, &pages).await;
-    // Last, because it leaves a window open, after which chromedriver can miss the end of a navigation.
+    // Last, because it leaves a window open, after which chromedriver can miss the end of a
+    // navigation.
     a_page_reads_nothing(&house, &pages).await;
 }
 

@@ -1,4 +1,5 @@
-//! The example `docs/examples/chat` in two browsers. `js/chat.js` gives each page the object `chat`.
+//! The example `docs/examples/chat` in two browsers. `js/chat.js` gives each page the object
+//! `chat`.
 
 use std::process::Command;
 
@@ -33,7 +34,8 @@ fn the_chat_passes_its_own_tests() {
     assert_eq!(tested.code, 0, "{tested:?}");
 }
 
-/// The parts share one cluster and two browsers, because starting them takes longer than most parts do.
+/// The parts share one cluster and two browsers, because starting them takes longer than most parts
+/// do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_nobody_else_see_each_message_once_and_in_one_order() {
     let chat = Chat::start("3").await;
@@ -447,7 +449,8 @@ impl Chat {
         until_text(browser, "#user", name).await;
     }
 
-    /// Serves the owner's invitation on another site, with the two machines that the owner does not use.
+    /// Serves the owner's invitation on another site, with the two machines that the owner does not
+    /// use.
     async fn open_widget(&self) {
         self.owner.fill("#guest-name", "customer\n").await;
         until_text(&self.owner, "#snippet", "data-pass").await;

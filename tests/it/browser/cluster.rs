@@ -1,5 +1,6 @@
-//! The cluster's pages in a real browser with three and with nine machines, one of them down, one draining, something on
-//! its way; every button on them; and the way of somebody who has never run a cluster, counted in steps.
+//! The cluster's pages in a real browser with three and with nine machines, one of them down, one
+//! draining, something on its way; every button on them; and the way of somebody who has never run
+//! a cluster, counted in steps.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ use crate::support::machines::Machines;
 use crate::support::members::{get, invite, owned_by, start};
 use crate::support::{Node, call, eventually};
 
-/// From an unclaimed machine to a value in a cluster that survives the loss of one: what a person does, at most.
+/// From an unclaimed machine to a value in a cluster that survives the loss of one: what a person
+/// does, at most.
 const STEPS_MAX: u32 = 12;
 
 async fn order(node: &Node, path: &str, document: Value) {
@@ -85,7 +87,8 @@ async fn look_at_all(
     }
 }
 
-/// Three machines: the first owns everything, what is to come to the others waits, the third is down, the second drains.
+/// Three machines: the first owns everything, what is to come to the others waits, the third is
+/// down, the second drains.
 async fn three(dir: &Path) -> Vec<Node> {
     let mut nodes = vec![start(dir, "n1", None).await];
     assert_eq!(
@@ -198,7 +201,8 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
         .await;
 }
 
-/// Six more, of which the last one is down, while what is to come to them waits and when it came; then that one goes.
+/// Six more, of which the last one is down, while what is to come to them waits and when it came;
+/// then that one goes.
 async fn grow_to_nine(
     dir: &Path,
     nodes: &mut Vec<Node>,
@@ -357,8 +361,8 @@ async fn a_live_update_loses_neither_input_nor_a_click() {
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
 
-/// Types a command on a machine that is called n and its number, with a network of its own. Ports and the address for
-/// other nodes are what they are where nobody says anything.
+/// Types a command on a machine that is called n and its number, with a network of its own. Ports
+/// and the address for other nodes are what they are where nobody says anything.
 async fn type_on(machines: &Machines, number: usize, dir: &Path, words: &[&str]) -> Node {
     const CALLED: &str = "hostname \"$0\" && exec \"$@\"";
     let space = machines.space(number);
@@ -430,7 +434,8 @@ mod root {
     async fn a_stranger_makes_a_cluster_of_three_machines_and_puts_a_value_by_what_is_on_screen() {
         let dir = tempfile::tempdir().unwrap();
         let machines = Machines::beside_host(3);
-        // It is looked at from another machine, so it speaks HTTPS, as the README says; the others are let be as they are.
+        // It is looked at from another machine, so it speaks HTTPS, as the README says; the others
+        // are let be as they are.
         let url = format!("https://{}:7480", machines.address(1));
         let first = type_on(&machines, 1, dir.path(), &["--listen", &url]).await;
         // The code is what the first machine prints when it starts.
@@ -444,7 +449,8 @@ mod root {
             (said.matches('-').count() == 3).then(|| said.to_owned())
         })
         .await;
-        // Whether its certificate is the right one was decided before: the authority is trusted once, not at every visit.
+        // Whether its certificate is the right one was decided before: the authority is trusted
+        // once, not at every visit.
         let browser = Browser::start_trusting(&first.data.join("identity/server.pem")).await;
         let mut stranger = Stranger {
             browser,

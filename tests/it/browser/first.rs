@@ -1,4 +1,5 @@
-//! The newcomer's way: the first command of the README, then one's own value read back in the browser.
+//! The newcomer's way: the first command of the README, then one's own value read back in the
+//! browser.
 
 use std::process::Command;
 

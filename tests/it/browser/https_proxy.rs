@@ -1,4 +1,5 @@
-//! The app's pages and the console behind an nginx that ends TLS, under another host name and other ports.
+//! The app's pages and the console behind an nginx that ends TLS, under another host name and other
+//! ports.
 
 use std::path::Path;
 

@@ -36,7 +36,8 @@ const SUBMIT_TWICE: &str = "\
     form.requestSubmit();\
     form.requestSubmit();";
 
-/// Sends the second click of a double click to a button, and returns whether that has submitted its form.
+/// Sends the second click of a double click to a button, and returns whether that has submitted its
+/// form.
 const SECOND_CLICK: &str = "\
     const button = [...document.querySelectorAll('button')].find((it) => it.textContent === arguments[0]);\
     let isSubmitted = false;\

@@ -1,4 +1,5 @@
-//! The rescue console in a browser: every page of it is what a page must be, and its button brings the node back.
+//! The rescue console in a browser: every page of it is what a page must be, and its button brings
+//! the node back.
 
 use ringfort::console::rescue;
 

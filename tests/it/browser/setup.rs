@@ -1,4 +1,5 @@
-//! An admin without a shell sets up three new machines, and a fourth gets the settings when it joins.
+//! An admin without a shell sets up three new machines, and a fourth gets the settings when it
+//! joins.
 
 use serde_json::Value;
 

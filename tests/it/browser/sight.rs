@@ -1,4 +1,5 @@
-//! The tests can see: a page that is wrong in every way is found wrong in every way, and a window closes with its test.
+//! The tests can see: a page that is wrong in every way is found wrong in every way, and a window
+//! closes with its test.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,5 @@
-//! Single sign-on in a browser, against `oidc-provider` from npm. `provider/provider.js` describes the plans that it takes.
+//! Single sign-on in a browser, against `oidc-provider` from npm. `provider/provider.js` describes
+//! the plans that it takes.
 
 use std::io::Read;
 
@@ -20,7 +21,8 @@ const MANUAL: &str = include_str!("../../../docs/operation/single-sign-on.md");
 const WANTED: &str = "/logs?level=info&text=two%20words";
 
 impl Provider {
-    /// Signs in with a browser that has no cookies. Returns the user's name, or the text of the refusal.
+    /// Signs in with a browser that has no cookies. Returns the user's name, or the text of the
+    /// refusal.
     async fn sign_on(
         &mut self,
         browser: &Browser,
@@ -241,7 +243,8 @@ async fn a_deep_link_leads_through_the_provider_to_a_page_that_knows_the_groups(
     assert_eq!(ids[0], ids[1]);
 }
 
-/// The parts share one node, browser and provider, because starting them takes longer than most parts do.
+/// The parts share one node, browser and provider, because starting them takes longer than most
+/// parts do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_that_is_set_up_by_the_manual_lets_in_only_whom_it_should() {
     let house = House::empty().await;

@@ -1,4 +1,5 @@
-//! The cache on real nodes: one computation, no result of changed sources, limited tokens and the manual.
+//! The cache on real nodes: one computation, no result of changed sources, limited tokens and the
+//! manual.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The command line as people and scripts use it: results, exit statuses, how a node is found, what the configuration
-//! says of itself, and `ringfort dev` with its processes.
+//! The command line as people and scripts use it: results, exit statuses, how a node is found, what
+//! the configuration says of itself, and `ringfort dev` with its processes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

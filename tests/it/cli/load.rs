@@ -1,5 +1,5 @@
-//! `ringfort load`: what it sends reaches the node, what it prints adds up, and a node that stands still for a second is
-//! seen by everyone it kept waiting.
+//! `ringfort load`: what it sends reaches the node, what it prints adds up, and a node that stands
+//! still for a second is seen by everyone it kept waiting.
 
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader};
@@ -466,8 +466,8 @@ async fn a_stall_is_seen_by_everyone_who_was_due_meanwhile() {
         percentile(&closed, "p99"),
     );
 
-    // The open loop: of 2,500 due requests, the 500 due while the server stood still waited for it, half a second on
-    // average, though again only four were ever inside.
+    // The open loop: of 2,500 due requests, the 500 due while the server stood still waited for it,
+    // half a second on average, though again only four were ever inside.
     let staller = Staller::start().await;
     let open = load(
         dir.path(),

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::support::{Ask, Ended, Node, ringfort_in};
 
-/// Runs a command against a server that gives one answer to each connection. One without a length ends in a reset.
+/// Runs a command against a server that gives one answer to each connection. One without a length
+/// ends in a reset.
 fn run(words: &[&str], answers: Vec<String>, has_length: bool) -> Ended {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

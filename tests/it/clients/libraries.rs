@@ -1,4 +1,5 @@
-//! The client libraries of `clients/`: their own tests, and their packages with the examples of their READMEs.
+//! The client libraries of `clients/`: their own tests, and their packages with the examples of
+//! their READMEs.
 
 use std::fs;
 use std::path::Path;

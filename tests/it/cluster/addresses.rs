@@ -1,4 +1,5 @@
-//! Nodes at other addresses than before or than they know themselves: restarted elsewhere, and behind a translator.
+//! Nodes at other addresses than before or than they know themselves: restarted elsewhere, and
+//! behind a translator.
 
 use std::path::Path;
 use std::process::Command;
@@ -136,7 +137,8 @@ async fn nodes_that_come_back_at_other_addresses_find_each_other() {
     let mut nodes = spawn_all(dir.path(), &dealt);
     are_whole(&mut nodes, &dealt).await;
 
-    // None has an address that any of them ever had: on one of them somebody says where the others are.
+    // None has an address that any of them ever had: on one of them somebody says where the others
+    // are.
     stop_all(nodes);
     let new = [free_place(), free_place(), free_place()];
     let mut nodes = spawn_all(dir.path(), &new);

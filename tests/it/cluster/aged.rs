@@ -1,4 +1,5 @@
-//! Background work follows what changed, not what is stored. `tests/run --bench aged` measures that at scale.
+//! Background work follows what changed, not what is stored. `tests/run --bench aged` measures that
+//! at scale.
 
 use std::time::Duration;
 

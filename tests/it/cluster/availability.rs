@@ -1,5 +1,5 @@
-//! A cluster of real processes, and what becomes of it when one of them is killed, stopped, or restarted: devices that go
-//! on to the next node, and every write that was acked.
+//! A cluster of real processes, and what becomes of it when one of them is killed, stopped, or
+//! restarted: devices that go on to the next node, and every write that was acked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ struct Outcomes {
     failed: Vec<String>,
 }
 
-/// Devices that write one key after the other, each with the next request only after the last one's answer.
+/// Devices that write one key after the other, each with the next request only after the last one's
+/// answer.
 struct Devices {
     stop: Arc<AtomicBool>,
     /// How many wait for the victim's answer.
@@ -573,7 +574,8 @@ async fn a_bucket_with_one_copy_serves_when_its_owner_has_missed_a_transition() 
         .await;
     };
     succeeds("PUT", "/v1/buckets/changed", r#"{"r":2}"#).await;
-    // The dead node might still answer reads of that bucket, so the transition ends only without it.
+    // The dead node might still answer reads of that bucket, so the transition ends only without
+    // it.
     succeeds("DELETE", "/v1/buckets/changed", "").await;
     let rests = async || call(&client, "GET", "/v1/ring", &[], "").await.json()["at_rest"] == true;
     eventually("the end of the transition", async || {

@@ -1,5 +1,5 @@
-//! Bad input between nodes: what a node says that was stopped, removed or copied, and what devices are told by a node that
-//! only forwards.
+//! Bad input between nodes: what a node says that was stopped, removed or copied, and what devices
+//! are told by a node that only forwards.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -416,7 +416,8 @@ async fn twin_told(node: &Node) -> Option<String> {
     Some(text)
 }
 
-/// Bad input 35; and a node that comes back at another address is found again by all, also where its copy was in between.
+/// Bad input 35; and a node that comes back at another address is found again by all, also where
+/// its copy was in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let dir = tempfile::tempdir().unwrap();
@@ -473,7 +474,8 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
         None
     })
     .await;
-    // What is fenced takes no write that others would have to know of, whichever it is; the cluster goes on.
+    // What is fenced takes no write that others would have to know of, whichever it is; the cluster
+    // goes on.
     let put = call(&fenced.owner(), "PUT", "/v1/kv/b/fenced", &[], "value").await;
     std::assert_matches!(put.status, 503 | 504, "{put:?}");
     for node in &nodes {

@@ -1,4 +1,5 @@
-//! Three machines behind an nginx that takes them in turn, and passes over those whose `/readyz` fails.
+//! Three machines behind an nginx that takes them in turn, and passes over those whose `/readyz`
+//! fails.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,8 +23,9 @@ const SAMPLE: usize = 24;
 /// The limit of browsers.
 const REDIRECTS_MAX: usize = 20;
 
-/// The free nginx has no health checks, so a gate before each machine asks `/readyz` for each request, and hangs up if
-/// that fails. Only then does the balancer try the next one: any failure of a ready machine reaches the client.
+/// The free nginx has no health checks, so a gate before each machine asks `/readyz` for each
+/// request, and hangs up if that fails. Only then does the balancer try the next one: any failure
+/// of a ready machine reaches the client.
 fn gate(port: u16, machine: usize, url: &str) -> String {
     format!(
         "server {{
@@ -203,7 +205,8 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
     );
 }
 
-/// Signs a new admin in at one machine. The next request may reach another, which has yet to learn of the session.
+/// Signs a new admin in at one machine. The next request may reach another, which has yet to learn
+/// of the session.
 async fn sign_in(cluster: &Cluster, url: &str) -> Browser {
     let owner = cluster.owner(0);
     let user = json!({ "scopes": ["admin"], "password": PASSWORD });

@@ -1,5 +1,6 @@
-//! The two planes of a cluster of real processes kept apart: control lanes that are cut, gossip that is cut, all nodes
-//! killed at once. The data plane goes on without the control plane, and that comes back with one history.
+//! The two planes of a cluster of real processes kept apart: control lanes that are cut, gossip
+//! that is cut, all nodes killed at once. The data plane goes on without the control plane, and
+//! that comes back with one history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,14 +107,15 @@ async fn timed(client: &Client, method: &str, path: &str, body: Value) -> (Reply
     (reply, begun.elapsed())
 }
 
-/// Every way to change something through a cut-off node is refused in full; how long that took at most.
+/// Every way to change something through a cut-off node is refused in full; how long that took at
+/// most.
 async fn refuses_changes(cluster: &Cluster, node: usize) -> Duration {
     let admin = cluster.client(node);
     let owner = cluster.owner(node);
     let token = json!({ "name": "new", "scopes": ["support"] });
     let bucket = format!("/v1/buckets/new-{node}");
-    // Who has no contact does not know whether the caller's token still is one. The owner of the machine is let in, and
-    // hears of the control plane itself that it takes nothing.
+    // Who has no contact does not know whether the caller's token still is one. The owner of the
+    // machine is let in, and hears of the control plane itself that it takes nothing.
     let all = [
         (&admin, "POST", "/v1/tokens", token.clone(), "no_contact"),
         (&admin, "POST", "/v1/plan", json!({}), "no_contact"),
@@ -337,7 +339,8 @@ async fn nodes_that_are_all_killed_at_once_come_back_with_all_that_was_acked() {
     }
 }
 
-/// Makes one change after the other through one node; returns those that were acked, and counts them.
+/// Makes one change after the other through one node; returns those that were acked, and counts
+/// them.
 async fn change_on(
     admin: Client,
     number: usize,
@@ -512,7 +515,8 @@ async fn the_only_voter_that_left_hands_over_the_control_plane_however_late() {
     cluster.takes_changes(&[1], "after").await;
 }
 
-/// A follower is in this place until the next election, if the leader dies after telling only the other one.
+/// A follower is in this place until the next election, if the leader dies after telling only the
+/// other one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_lacks_only_a_step_of_the_authority_still_stores_writes() {
     let cluster = Cluster::start(3).await;

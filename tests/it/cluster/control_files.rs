@@ -1,4 +1,5 @@
-//! Damaged control files, machines that come back from older disks, and start numbers that went back.
+//! Damaged control files, machines that come back from older disks, and start numbers that went
+//! back.
 
 use std::fs;
 use std::path::Path;
@@ -114,8 +115,8 @@ async fn a_member_heals_its_control_directory_at_its_start() {
     );
 }
 
-/// The third machine has the bucket `salaries`, and the first two have `notices` with the same id. Only they still have
-/// the bucket `removed`.
+/// The third machine has the bucket `salaries`, and the first two have `notices` with the same id.
+/// Only they still have the bucket `removed`.
 async fn fork(cluster: &mut Cluster) {
     create(cluster, 0, "first").await;
     create(cluster, 0, "removed").await;

@@ -1,6 +1,7 @@
-//! Owners that do not hold the same become equal by themselves, and then nothing more is repaired: after a partition was
-//! lost on one disk, after a node was away and those who knew what it missed forgot it, after half of all messages was
-//! lost. And tombstones go. `tests/run --converge` does it with 100 MiB and watches for ten minutes.
+//! Owners that do not hold the same become equal by themselves, and then nothing more is repaired:
+//! after a partition was lost on one disk, after a node was away and those who knew what it missed
+//! forgot it, after half of all messages was lost. And tombstones go. `tests/run --converge` does
+//! it with 100 MiB and watches for ten minutes.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -174,7 +175,8 @@ async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
     held_by_all(&cluster, (0..size.keys).filter(|key| of(key) == lost)).await;
     let done = repaired(&cluster).await;
     assert!(done >= rows as u64, "{done} of {rows}");
-    // Whoever was first to find it says how long it lasted; the other pair may have been the same by its next round.
+    // Whoever was first to find it says how long it lasted; the other pair may have been the same
+    // by its next round.
     let mut healed = Vec::new();
     for node in 0..3 {
         let said = convergence(&cluster, node).await.unwrap();
@@ -309,7 +311,8 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
         .await;
         assert_eq!(put.status, 200, "{put:?}");
     }
-    // Beside a tombstone in the same partition, with hours to live, while the clocks of all machines are a day ahead.
+    // Beside a tombstone in the same partition, with hours to live, while the clocks of all
+    // machines are a day ahead.
     let partition = async |key: &str| {
         call(
             &cluster.client(0),

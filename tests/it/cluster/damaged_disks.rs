@@ -504,7 +504,8 @@ async fn two_members_that_have_accepted_a_loss_do_not_wait_for_each_other() {
     );
 }
 
-/// Stops all nodes. Returns the path of an acked key that the third node lacks, in a partition that has had a purge.
+/// Stops all nodes. Returns the path of an acked key that the third node lacks, in a partition that
+/// has had a purge.
 async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
     let key = format!("t/{}", neighbours(1).next().unwrap());
     let path = format!("/v1/kv/{key}");

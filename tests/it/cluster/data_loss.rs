@@ -1,5 +1,5 @@
-//! One node of three loses what it had acked, each way there is, while devices write: it notices, says so, serves nothing
-//! before it has it back, and no acked write is lost. With real processes.
+//! One node of three loses what it had acked, each way there is, while devices write: it notices,
+//! says so, serves nothing before it has it back, and no acked write is lost. With real processes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -129,7 +129,8 @@ async fn says_that_it_lost_something(cluster: &Cluster) -> String {
     .await
 }
 
-/// Every acked write, at every node; and what the victim itself holds, once it has heard also of what was written meanwhile.
+/// Every acked write, at every node; and what the victim itself holds, once it has heard also of
+/// what was written meanwhile.
 async fn all_is_there(cluster: &Cluster, acked: &Acked) {
     let acked: Vec<_> = acked.lock().unwrap().clone().into_iter().collect();
     let mut readers = Vec::new();
@@ -187,7 +188,8 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
     }
 }
 
-/// Three nodes that are written to, what was acked so far, and a copy of the victim's directory from before the most of it.
+/// Three nodes that are written to, what was acked so far, and a copy of the victim's directory
+/// from before the most of it.
 async fn written_to() -> (Cluster, Writer, Acked, PathBuf) {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({})).await;
@@ -238,7 +240,8 @@ async fn whatever_one_node_lost_is_noticed_said_and_brought_back_while_devices_w
     all_is_there(&cluster, &acked).await;
 }
 
-/// What a node remembers of the others is on its disk: it is noted each second, and all three are about to die at once.
+/// What a node remembers of the others is on its disk: it is noted each second, and all three are
+/// about to die at once.
 async fn has_noted(cluster: &Cluster, node: usize, acked: &Acked) {
     let client = cluster.client(node);
     let file = cluster.data(node).join("journal/memory");

@@ -1,4 +1,5 @@
-//! The device's way: which nodes it is told of, and what becomes of a load when the node that carries it is drained.
+//! The device's way: which nodes it is told of, and what becomes of a load when the node that
+//! carries it is drained.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -73,8 +74,9 @@ async fn a_device_is_told_of_nodes_that_serve_the_near_ones_first() {
     );
     assert_eq!(listed.header("cache-control"), Some("private, max-age=5"));
     assert!(listed.header("ringfort-nodes").is_none());
-    // What is known needs no second answer, and the same device is told the same everywhere in the zone.
-    // How busy nodes are changes while one looks; the other one may hear of the token a moment later.
+    // What is known needs no second answer, and the same device is told the same everywhere in the
+    // zone. How busy nodes are changes while one looks; the other one may hear of the token a
+    // moment later.
     eventually("the list is still the one that is known", async || {
         let listed = call(&device, "GET", "/v1/nodes", &[], "").await;
         let etag = listed.header("etag")?.to_owned();

@@ -63,8 +63,9 @@ async fn a_put_and_a_get_reach_five_owners_in_one_round_trip() {
 
     proxy.set_round_trip(ROUND_TRIP);
 
-    // A coordinator that waits for one peer before it contacts another can never finish within two round trips.
-    // Load only adds time, so a single fast response proves the claim, and slow ones are retried.
+    // A coordinator that waits for one peer before it contacts another can never finish within two
+    // round trips. Load only adds time, so a single fast response proves the claim, and slow ones
+    // are retried.
     for (method, path, body) in [
         ("PUT", "/v1/kv/b/k?w=5", "value"),
         ("GET", "/v1/kv/b/k?r=5", ""),

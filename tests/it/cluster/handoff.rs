@@ -1,5 +1,5 @@
-//! Partitions on their way between real nodes: what grows, what crosses the line for it, and what becomes of it when a process
-//! is killed in the middle.
+//! Partitions on their way between real nodes: what grows, what crosses the line for it, and what
+//! becomes of it when a process is killed in the middle.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,7 +133,8 @@ async fn read_on(
     reads
 }
 
-/// A receiver that is killed in the middle; what it had noted is not merged again, and nobody gave up anything for it.
+/// A receiver that is killed in the middle; what it had noted is not merged again, and nobody gave
+/// up anything for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_before_it_has_all() {
     const KEYS: usize = 3_000;
@@ -220,7 +221,8 @@ async fn import(node: &Single, token: &str, keys: usize, bytes: usize) {
 /// The phase of a key's partition, and how many of these nodes have the key on their disks.
 async fn holders(at: &Single, key: usize, names: &[&str]) -> (String, usize) {
     let path = format!("/v1/where/t/k{key}");
-    // While the layout changes, an owner may refuse a question about the version before. That is not "holds nothing".
+    // While the layout changes, an owner may refuse a question about the version before. That is
+    // not "holds nothing".
     eventually(&format!("an answer of each owner of k{key}"), async || {
         let found = at
             .node

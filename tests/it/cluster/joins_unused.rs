@@ -1,5 +1,5 @@
-//! A cluster of one that never stored anything joins another cluster, as a machine does whose package started the
-//! service. One that holds anything stays what it is.
+//! A cluster of one that never stored anything joins another cluster, as a machine does whose
+//! package started the service. One that holds anything stays what it is.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

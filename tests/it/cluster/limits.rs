@@ -1,5 +1,6 @@
-//! Figures of a cluster of real processes: nine owners of which too many stand still, how soon a death is known,
-//! and that a slow node is not taken for a dead one. Long forms behind flags of `tests/run`.
+//! Figures of a cluster of real processes: nine owners of which too many stand still, how soon a
+//! death is known, and that a slow node is not taken for a dead one. Long forms behind flags of
+//! `tests/run`.
 
 use std::time::{Duration, Instant};
 
@@ -317,7 +318,8 @@ async fn requests_above_the_limit_wait_in_line_before_they_are_refused() {
     let mut wires = Vec::new();
     let url = &cluster.urls()[0];
     while wires.len() < REQUESTS_MAX + 200 {
-        // One by one takes so long on a busy machine that the node closes the first for their silence.
+        // One by one takes so long on a busy machine that the node closes the first for their
+        // silence.
         wires.extend(
             futures_util::future::join_all((0..50).map(|_| Wire::open(url, cluster.token()))).await,
         );
@@ -434,7 +436,8 @@ mod root {
                 .await
                 .ok()?;
             let all = all["alarms"].as_array()?.clone();
-            // The alarm has other words while only gossip tells of it, or while the load of the host is the larger cause.
+            // The alarm has other words while only gossip tells of it, or while the load of the
+            // host is the larger cause.
             let names_limit =
                 |it: &Value| it["alarm"]["cause"].to_string().contains("may use only");
             all.into_iter().find(|it| {

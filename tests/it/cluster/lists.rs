@@ -1,5 +1,5 @@
-//! Lists and exports of three real nodes: the same from each of them, with one of them dead or just back and stale, and
-//! refused where too few owners are there.
+//! Lists and exports of three real nodes: the same from each of them, with one of them dead or just
+//! back and stale, and refused where too few owners are there.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;

@@ -1,5 +1,6 @@
-//! Nodes whose network fails in one direction only, each in a network namespace of its own: what the one that is cut off
-//! says, what the others go on to decide, and that all of them agree afterwards.
+//! Nodes whose network fails in one direction only, each in a network namespace of its own: what
+//! the one that is cut off says, what the others go on to decide, and that all of them agree
+//! afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -69,7 +70,8 @@ async fn within_budget(node: &Node, method: &str, path: &str, body: &'static str
     reply
 }
 
-/// What a node says that is cut off: what it holds to who asks for no more, and an honest no to all others.
+/// What a node says that is cut off: what it holds to who asks for no more, and an honest no to all
+/// others.
 async fn says_what_it_can(node: &Node, round: usize) {
     let one = within_budget(node, "GET", "/v1/kv/b/before?consistency=local", "").await;
     assert_eq!((one.status, one.text()), (200, "before"), "{one:?}");
@@ -103,7 +105,8 @@ async fn go_on(others: &[&Node], round: usize) -> Vec<String> {
     for (number, other) in others.iter().enumerate() {
         let key = format!("{round}-{number}");
         eventually("the others serve", async || {
-            // One whose outcome was unknown may be stored; under this name it is the same write again.
+            // One whose outcome was unknown may be stored; under this name it is the same write
+            // again.
             let name = [("idempotency-key", key.as_str())];
             let put = call(
                 &other.owner(),
@@ -133,7 +136,8 @@ async fn go_on(others: &[&Node], round: usize) -> Vec<String> {
     acked
 }
 
-/// Every node knows what was decided meanwhile, and nothing else; all that was acked is read on each.
+/// Every node knows what was decided meanwhile, and nothing else; all that was acked is read on
+/// each.
 async fn are_whole(nodes: &[Node], acked: &[String], round: usize) {
     let mut was_read = false;
     for node in nodes {

@@ -1,4 +1,5 @@
-//! Who is there: what a node says that does not reach others, and one that starts before it has heard them, or alone.
+//! Who is there: what a node says that does not reach others, and one that starts before it has
+//! heard them, or alone.
 
 use hyper::Method;
 use rustix::process::Signal;
@@ -20,7 +21,8 @@ async fn who_does_not_reach_those_that_are_there_sends_devices_elsewhere_and_say
     let cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
     assert_eq!(ready(&cluster, 1).await.0, 200);
-    // As where large packets are lost on the way: who is there is heard of, and nothing else passes.
+    // As where large packets are lost on the way: who is there is heard of, and nothing else
+    // passes.
     cluster.cut("requests@2 bulk@2 control@2");
     let (_, problem) = eventually("the machine apart is not ready", async || {
         let told = ready(&cluster, 1).await;

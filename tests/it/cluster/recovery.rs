@@ -1,4 +1,5 @@
-//! Two of three machines are gone for ever: `ringfort recover control` on the third, with real processes.
+//! Two of three machines are gone for ever: `ringfort recover control` on the third, with real
+//! processes.
 
 use std::path::Path;
 use std::process::Command;

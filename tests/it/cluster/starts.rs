@@ -1,5 +1,5 @@
-//! Starts that would do harm: a node of several that nobody reaches, a machine with data that is told to join another
-//! cluster. Each ends at once, says why, and changes nothing.
+//! Starts that would do harm: a node of several that nobody reaches, a machine with data that is
+//! told to join another cluster. Each ends at once, says why, and changes nothing.
 
 use std::net::TcpListener;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The cluster as operators and programs see it: what a lone node says of itself, and what three nodes say of each other,
-//! of a key, and of those who go.
+//! The cluster as operators and programs see it: what a lone node says of itself, and what three
+//! nodes say of each other, of a key, and of those who go.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -51,7 +51,8 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), "alone", None).await;
     let cli = Cli::of(dir.path(), &node, "admin").await;
-    // What the configuration says of a node is agreed on like every change, a moment after the start.
+    // What the configuration says of a node is agreed on like every change, a moment after the
+    // start.
     let told = [
         "1", "alone", "default", "100", "up", "member", "local", "yes",
     ];
@@ -389,7 +390,8 @@ async fn put_on_one_is_read_on_each_other_and_where_names_the_owners_and_what_ea
         }
     }
 
-    // One that hangs delays nothing for long, is named, and what it missed is known where it was written.
+    // One that hangs delays nothing for long, is named, and what it missed is known where it was
+    // written.
     freeze(&nodes[2]).await;
     let began = Instant::now();
     let found = get(&nodes[0], "/v1/where/b/k").await;
@@ -432,7 +434,8 @@ async fn put_on_one_is_read_on_each_other_and_where_names_the_owners_and_what_ea
 
 /// Of three nodes the last one hangs, and is killed and removed here.
 async fn goes_only_where_it_is_gone(nodes: &mut [Node], cli: &Cli<'_>) {
-    // Of three voters one is down: the second may not go, in the words of the arithmetic; the one that is down may.
+    // Of three voters one is down: the second may not go, in the words of the arithmetic; the one
+    // that is down may.
     eventually("it is seen as down", async || {
         (states(&nodes[0]).await[2] == "down").then_some(())
     })

@@ -1,5 +1,5 @@
-//! The console's pages of the cluster, as a browser without script meets them: machines, who owns what, what is staged, and
-//! every form on them with what it brought about.
+//! The console's pages of the cluster, as a browser without script meets them: machines, who owns
+//! what, what is staged, and every form on them with what it brought about.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -39,7 +39,8 @@ async fn refused(browser: &Browser, path: &str, fields: &[(&str, &str)], status:
     reply.text().to_owned()
 }
 
-/// On a disk that is nearly empty, whatever this machine's is: a machine whose disk is nearly full needs a look.
+/// On a disk that is nearly empty, whatever this machine's is: a machine whose disk is nearly full
+/// needs a look.
 fn roomy() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
 }
@@ -649,7 +650,8 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
     assert_eq!(sam.get("/ring?p=256").await.status, 400);
     assert!(sam.page("/ring?node=2").await.contains(" pale\""));
 
-    // One is down: strict and weak buckets are counted apart. Two are down: only the weak ones go on.
+    // One is down: strict and weak buckets are counted apart. Two are down: only the weak ones go
+    // on.
     nodes[2].kill();
     let counts = async |of: &str| get(&nodes[0], "/v1/ring").await[of].clone();
     let below = json!({ "whole": 0, "below": 256, "lost": 0 });

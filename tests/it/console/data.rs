@@ -1,5 +1,5 @@
-//! The console's data pages on a real node, as a browser without script meets them: addresses and forms. And the code
-//! they offer, run as pasted.
+//! The console's data pages on a real node, as a browser without script meets them: addresses and
+//! forms. And the code they offer, run as pasted.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -1190,7 +1190,8 @@ async fn code_for_a_key_works_as_it_is_pasted_whatever_the_key() {
         ),
     };
     for (number, key) in HOSTILE.iter().chain(&[&b".."[..], b"."]).enumerate() {
-        // Starting an interpreter takes its time; each language meets every third key, and all of them the worst.
+        // Starting an interpreter takes its time; each language meets every third key, and all of
+        // them the worst.
         let languages = ["curl", "python", "javascript"];
         for (at, language) in languages.into_iter().enumerate() {
             if number % 3 != at && number != 7 {

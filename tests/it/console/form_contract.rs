@@ -22,7 +22,8 @@ struct Found {
     route: &'static str,
 }
 
-/// One form for each button of each route, in the order of [`Kind`]. Those of the admin's own account are left out.
+/// One form for each button of each route, in the order of [`Kind`]. Those of the admin's own
+/// account are left out.
 async fn find_forms(fixture: &Fixture) -> Vec<Found> {
     let mut seen = BTreeSet::new();
     let mut all = Vec::new();
@@ -54,7 +55,8 @@ async fn find_forms(fixture: &Fixture) -> Vec<Found> {
     all
 }
 
-/// Makes the form look as if it had shown other values, which refuses it whatever its handler would do.
+/// Makes the form look as if it had shown other values, which refuses it whatever its handler would
+/// do.
 fn outdated(mut form: Submission) -> Submission {
     form.fields.retain(|(name, _)| name != "_shown");
     form.fields.insert(0, ("_shown".to_owned(), "0".to_owned()));
@@ -113,7 +115,8 @@ async fn a_refusal_keeps_all_fields_but_secrets() {
         ));
     }
 
-    // The same for the handlers' own refusals. A few forms take any text, and those that destroy something are spared.
+    // The same for the handlers' own refusals. A few forms take any text, and those that destroy
+    // something are spared.
     let mut refused = BTreeSet::new();
     for Found {
         url, form, route, ..
@@ -202,7 +205,8 @@ async fn a_reload_after_a_success_changes_nothing() {
             form.fields.push(((*name).to_owned(), (*value).to_owned()));
         }
 
-        // A browser repeats the request of the page that it shows, so that must never be the `POST`.
+        // A browser repeats the request of the page that it shows, so that must never be the
+        // `POST`.
         let reply = fixture.admin.submit(&form).await;
         assert!(
             reply.status == 303 || reply.status >= 400,
@@ -250,7 +254,8 @@ async fn a_reload_after_a_success_changes_nothing() {
     }
 }
 
-/// For each kind of edit: its page and button, a field with somebody else's value, and one with the user's.
+/// For each kind of edit: its page and button, a field with somebody else's value, and one with the
+/// user's.
 const EDITS: &[(&str, &str, [Field; 2])] = &[
     (
         "/application",

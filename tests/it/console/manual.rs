@@ -1,4 +1,5 @@
-//! A node and its rescue console serve the manual to anybody. The crate `ringfort-manual` checks the pages themselves.
+//! A node and its rescue console serve the manual to anybody. The crate `ringfort-manual` checks
+//! the pages themselves.
 
 use crate::support::rescue::Patient;
 use crate::support::{call, client};

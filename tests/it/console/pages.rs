@@ -1,5 +1,5 @@
-//! The console's house on a real node, as a browser without script meets it: pages, forms, cookies, headers, the stream
-//! of events. What script adds is seen by the browser tests.
+//! The console's house on a real node, as a browser without script meets it: pages, forms, cookies,
+//! headers, the stream of events. What script adds is seen by the browser tests.
 
 use std::collections::BTreeSet;
 

@@ -10,7 +10,8 @@ use crate::support::form_fixture::Fixture;
 use crate::support::html_forms::{links, submissions};
 use crate::support::queues;
 
-/// Links that differ only in the values of their parameters, such as those of the ring, have no end.
+/// Links that differ only in the values of their parameters, such as those of the ring, have no
+/// end.
 const ALIKE_LINKS_MAX: usize = 2;
 
 /// The path of a URL, and the names of its parameters.
@@ -61,7 +62,8 @@ async fn visit_all(browser: &Browser) -> (BTreeSet<String>, usize) {
             .into_iter()
             .filter(|form| form.action != "/theme");
         for form in forms.filter(|form| visited.insert(format!("POST {}", form.action))) {
-            // No page has such a form, so the request passes the check of rights and then changes nothing.
+            // No page has such a form, so the request passes the check of rights and then changes
+            // nothing.
             let status = browser
                 .post(
                     &form.action,

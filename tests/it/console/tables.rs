@@ -1,4 +1,5 @@
-//! The table of values, its search and its selection, and the pages of devices that show the same table.
+//! The table of values, its search and its selection, and the pages of devices that show the same
+//! table.
 
 use std::io::Write;
 

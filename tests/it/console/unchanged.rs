@@ -1,4 +1,5 @@
-//! Crawls the console: forms open from buttons, and an edit form that is saved unchanged changes nothing.
+//! Crawls the console: forms open from buttons, and an edit form that is saved unchanged changes
+//! nothing.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! What one machine says of itself is on the others' screens, and what they find out about one that says nothing; what devices
-//! are refused, and what was configured and not taken.
+//! What one machine says of itself is on the others' screens, and what they find out about one that
+//! says nothing; what devices are refused, and what was configured and not taken.
 
 use std::net::TcpListener;
 
@@ -291,7 +291,8 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
     );
 }
 
-/// Somebody's machine came up without its disk, and Ringfort began anew in the empty place where that belongs.
+/// Somebody's machine came up without its disk, and Ringfort began anew in the empty place where
+/// that belongs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_begins_anew_in_an_empty_directory_is_told_as_a_stranger_at_its_own_address() {
     let mut cluster = Cluster::start(3).await;

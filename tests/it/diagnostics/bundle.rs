@@ -1,4 +1,5 @@
-//! The file for the vendor's support: what is in it, what is not, and that it tells of machines that are gone.
+//! The file for the vendor's support: what is in it, what is not, and that it tells of machines
+//! that are gone.
 
 use hyper::Method;
 use rustix::process::{Pid, Signal, kill_process};

@@ -1,5 +1,5 @@
-//! Nodes that fail in every way they can, for real: each leaves a report with the right reason on another node, and nobody
-//! else notices.
+//! Nodes that fail in every way they can, for real: each leaves a report with the right reason on
+//! another node, and nobody else notices.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -102,7 +102,8 @@ impl Others {
     }
 }
 
-/// A way to fail: its name, the kind and a part of the reason that its report must have, and whether the process ends.
+/// A way to fail: its name, the kind and a part of the reason that its report must have, and
+/// whether the process ends.
 struct Way {
     name: &'static str,
     kind: &'static str,

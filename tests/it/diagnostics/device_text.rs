@@ -1,4 +1,5 @@
-//! What a device sends stays out of diagnostics and cannot control a terminal; hidden names stay hidden.
+//! What a device sends stays out of diagnostics and cannot control a terminal; hidden names stay
+//! hidden.
 
 use std::process::Command;
 

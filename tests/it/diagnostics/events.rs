@@ -1,4 +1,5 @@
-//! What happened in a cluster, as each node tells it: over HTTP and at a terminal, for those who come back too.
+//! What happened in a cluster, as each node tells it: over HTTP and at a terminal, for those who
+//! come back too.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -127,7 +128,8 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
             "{told:?}"
         );
     }
-    // Behind an id come exactly those that followed it; behind another node's, all, and the word that it is another's.
+    // Behind an id come exactly those that followed it; behind another node's, all, and the word
+    // that it is another's.
     let (_, all) = kept(&nodes[0], None).await;
     let (missed, rest) = kept(&nodes[0], Some(&last)).await;
     assert!(
@@ -214,7 +216,8 @@ async fn following(client: &Client) -> Answer {
     stream
 }
 
-/// One too many is refused at once, with the word when to come again; once one has gone there is room for another one.
+/// One too many is refused at once, with the word when to come again; once one has gone there is
+/// room for another one.
 async fn are_bounded(client: &Client, streams_max: usize) -> Vec<Answer> {
     let mut streams = Vec::new();
     for _ in 0..streams_max {
@@ -242,7 +245,8 @@ async fn streams_are_bounded_and_keep_nobody_out() {
     let mut node = Node::start(&dir.path().join("n1")).await;
     let observer = node.client("observer", &["support"]).await;
     let theirs = are_bounded(&observer, EVENT_STREAMS_MAX).await;
-    // Those take none of the owner's, and all that the owner may have leave the control socket open.
+    // Those take none of the owner's, and all that the owner may have leave the control socket
+    // open.
     let owners = are_bounded(&node.owner(), OWNER_STREAMS_MAX).await;
     let status = timeout(TIMEOUT, node.status())
         .await

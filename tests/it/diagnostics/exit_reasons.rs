@@ -1,5 +1,5 @@
-//! Failures that are told by their true cause, and by whom they are: a port that is taken, an identity that is another
-//! machine's, a disk that can only be read.
+//! Failures that are told by their true cause, and by whom they are: a port that is taken, an
+//! identity that is another machine's, a disk that can only be read.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,8 @@ async fn a_port_that_is_taken_is_named_in_the_report_on_another_node() {
         "{told}"
     );
     assert!(told.contains("Address already in use"), "{told}");
-    // Its own terminal has it once from the worker, and from its supervisor as the reason of an end.
+    // Its own terminal has it once from the worker, and from its supervisor as the reason of an
+    // end.
     let log = std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
     let said = log
         .lines()
@@ -62,7 +63,8 @@ fn copy(from: &Path, to: &Path) {
     assert!(done.success());
 }
 
-/// Somebody who writes to the first and third node all the time. Returns how long the slowest write took.
+/// Somebody who writes to the first and third node all the time. Returns how long the slowest write
+/// took.
 fn write_on(cluster: &Cluster, stop: &Arc<AtomicBool>) -> tokio::task::JoinHandle<Duration> {
     let ends = Arc::clone(stop);
     let clients = [cluster.client(0), cluster.client(2)];
@@ -326,7 +328,8 @@ async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
     );
 }
 
-/// How its end is told by all together once it has told of it too. What it made up itself is not in it.
+/// How its end is told by all together once it has told of it too. What it made up itself is not in
+/// it.
 async fn told_when_it_is_back(cluster: &mut Cluster, disk: &Failing) -> Value {
     disk.mend();
     cluster.start_again(VICTIM);

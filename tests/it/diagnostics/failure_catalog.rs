@@ -1,5 +1,5 @@
-//! Failures, caused for real, one after the other: whoever asks a machine that is left is told the true cause. What has to be
-//! told is read from the table for operators and from nowhere else.
+//! Failures, caused for real, one after the other: whoever asks a machine that is left is told the
+//! true cause. What has to be told is read from the table for operators and from nowhere else.
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -691,7 +691,8 @@ mod root {
         });
         let lookers: Vec<_> = lookers.collect();
         let alarm = eventually("another machine tells it", async || {
-            // The node's pool may already have a thread for each search, so a second process of the group forks too.
+            // The node's pool may already have a thread for each search, so a second process of the
+            // group forks too.
             let mut fork = tokio::process::Command::new("sh");
             fork.args(["-c", &few.launcher(), "sh", "-c", "true & wait"])
                 .output()

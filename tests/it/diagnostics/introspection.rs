@@ -105,7 +105,8 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let mut nodes = cluster(dir.path(), 3).await;
     owned_by(&nodes[0], &[1, 2, 3]).await;
-    // While it is there: who keeps its box, and whose boxes it keeps, with two looks at its figures in each.
+    // While it is there: who keeps its box, and whose boxes it keeps, with two looks at its figures
+    // in each.
     let number = |kept: &Value, name: &str| kept[name].as_u64().unwrap_or_default();
     let boxes = eventually("its box is filled", async || {
         let looks = [0, 2].map(|other| {

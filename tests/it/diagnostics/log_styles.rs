@@ -1,5 +1,6 @@
-//! How the log looks on standard error: friendly and coloured on a terminal, with priorities and without a time of its own
-//! under systemd, plain everywhere else. What would steer a terminal, or begin a line of somebody else's, is text in each.
+//! How the log looks on standard error: friendly and coloured on a terminal, with priorities and
+//! without a time of its own under systemd, plain everywhere else. What would steer a terminal, or
+//! begin a line of somebody else's, is text in each.
 
 use std::path::Path;
 
@@ -32,7 +33,8 @@ impl Drop for Elsewhere {
     }
 }
 
-/// What a node writes that starts with a bad word in its environment and is asked for more than it has.
+/// What a node writes that starts with a bad word in its environment and is asked for more than it
+/// has.
 async fn written(dir: &Path, in_front: &[&str], journal: Option<&str>) -> String {
     let drill = dir.join(EVIL);
     let mut environment = vec![
@@ -98,7 +100,8 @@ fn begins_with_a_time(line: &str) -> bool {
 #[tokio::test]
 async fn a_file_or_pipe_gets_plain_lines_each_with_its_time_and_level() {
     let dir = tempfile::tempdir().unwrap();
-    // As where only standard output goes to the journal, or whoever started it has inherited the variable.
+    // As where only standard output goes to the journal, or whoever started it has inherited the
+    // variable.
     let log = written(dir.path(), &[], Some("8:12345")).await;
     is_text(&log);
     let levels = ["ERROR", " WARN", " INFO", "DEBUG", "TRACE"];

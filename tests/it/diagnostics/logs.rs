@@ -1,5 +1,5 @@
-//! The log of a cluster: any node answers for all, whoever is gone is read from the black box, what is foreign is text, what
-//! is secret is nowhere, and a storm of lines harms nobody.
+//! The log of a cluster: any node answers for all, whoever is gone is read from the black box, what
+//! is foreign is text, what is secret is nowhere, and a storm of lines harms nobody.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! How bundles, alarms and crash reports leave a site: through a real mail relay, and by an upload. `ways_out.py` is the other end.
+//! How bundles, alarms and crash reports leave a site: through a real mail relay, and by an upload.
+//! `ways_out.py` is the other end.
 
 use std::fs;
 use std::process::Command;
@@ -270,7 +271,8 @@ async fn a_signed_address_is_used_as_given() {
 async fn a_refused_login_pauses_the_queue_until_the_password_is_set() {
     let site = Site::start(&["relay", "starttls", "10000000"]).await;
     let node = site.node(&[]).await;
-    // Neither the mail of an alarm nor the first check of the login may meet the changed password before the bundle does.
+    // Neither the mail of an alarm nor the first check of the login may meet the changed password
+    // before the bundle does.
     for (key, value) in site
         .mail_settings()
         .into_iter()

@@ -1,4 +1,5 @@
-//! Everyday problems are named on the overview and in the first section of the report, and outages are measured.
+//! Everyday problems are named on the overview and in the first section of the report, and outages
+//! are measured.
 
 use std::time::{Duration, Instant};
 
@@ -61,7 +62,8 @@ async fn failing_program() -> String {
     url
 }
 
-/// Devices of which a twentieth has each problem. The others write, read missing keys and fail conditions.
+/// Devices of which a twentieth has each problem. The others write, read missing keys and fail
+/// conditions.
 async fn devices(url: String, tokens: [String; 2], problems: Vec<Problem>) {
     let [good, north] = tokens.map(|token| client(&url, Some(&token)));
     loop {
@@ -96,7 +98,8 @@ async fn devices(url: String, tokens: [String; 2], problems: Vec<Problem>) {
     }
 }
 
-/// Causes the problems at the last machine, and looks at the first. Without problems it looks for the whole time.
+/// Causes the problems at the last machine, and looks at the first. Without problems it looks for
+/// the whole time.
 async fn are_named(machines: usize, problems: &[Problem]) {
     let dir = tempfile::tempdir().unwrap();
     let site = Site::start(&["relay", "starttls", "10000000"]).await;

@@ -1,4 +1,5 @@
-//! The page on Prometheus names only metrics that a node serves, and the token that it makes can read them.
+//! The page on Prometheus names only metrics that a node serves, and the token that it makes can
+//! read them.
 
 use crate::support::{Node, call};
 

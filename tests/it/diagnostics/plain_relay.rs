@@ -1,5 +1,5 @@
-//! Mail without TLS, by `smtp+plain://`. The relay announces STARTTLS and then refuses it, as one with a lost
-//! certificate does.
+//! Mail without TLS, by `smtp+plain://`. The relay announces STARTTLS and then refuses it, as one
+//! with a lost certificate does.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Starts that are refused before anything runs, and a limit of file sizes: others are told by that machine, in its own words.
+//! Starts that are refused before anything runs, and a limit of file sizes: others are told by that
+//! machine, in its own words.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Nodes that fail at every start: an operator is told why from a console that is there all the same, devices are sent away,
-//! and the node comes back with all that it had.
+//! Nodes that fail at every start: an operator is told why from a console that is there all the
+//! same, devices are sent away, and the node comes back with all that it had.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -176,7 +176,8 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
         .chain(before.keys())
         .filter(|path| after.get(*path) != before.get(*path))
         .collect();
-    // Only looked at: not even a time of a directory is another one, but that of the one with the socket.
+    // Only looked at: not even a time of a directory is another one, but that of the one with the
+    // socket.
     assert_eq!(changed, Vec::<&PathBuf>::new());
 
     still_failing_it_is_back_at_once(&patient).await;

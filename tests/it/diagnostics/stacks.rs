@@ -25,7 +25,8 @@ async fn first_report(data: &std::path::Path, node: u64) -> Report {
     report
 }
 
-/// Sends a signal with `tgkill`, for which rustix has no safe function. Any thread could take one from `kill`.
+/// Sends a signal with `tgkill`, for which rustix has no safe function. Any thread could take one
+/// from `kill`.
 fn signal_thread(process: i64, name: &str, signal: Signal) {
     let mut threads = std::fs::read_dir(format!("/proc/{process}/task"))
         .unwrap()

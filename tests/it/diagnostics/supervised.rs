@@ -1,4 +1,5 @@
-//! Tasks that fail in a running node: what is begun again, and what ends the process so that its supervisor takes over.
+//! Tasks that fail in a running node: what is begun again, and what ends the process so that its
+//! supervisor takes over.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The audit and alarms at a real rsyslog, which has the manual's configuration and one more port without TLS.
+//! The audit and alarms at a real rsyslog, which has the manual's configuration and one more port
+//! without TLS.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -107,7 +108,8 @@ impl Rsyslog {
             .collect()
     }
 
-    /// Makes one more entry, and waits for it. All numbers before it must be there by then. Returns its number.
+    /// Makes one more entry, and waits for it. All numbers before it must be there by then. Returns
+    /// its number.
     async fn has_whole_audit(&self, client: &Client, machine: &str, mark: &str) -> u64 {
         assert_eq!(
             ask(client, "PUT", &format!("buckets/{mark}"), json!({}))

@@ -1,5 +1,6 @@
-//! What is wrong and what changed, as any node tells it for all: alarms with their cause, entries with the one that they
-//! follow from, over HTTP, at a terminal and on a page, also after a restart and of a node that is gone.
+//! What is wrong and what changed, as any node tells it for all: alarms with their cause, entries
+//! with the one that they follow from, over HTTP, at a terminal and on a page, also after a restart
+//! and of a node that is gone.
 
 use std::path::Path;
 

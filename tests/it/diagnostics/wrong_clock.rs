@@ -1,4 +1,5 @@
-//! After a time with a wrong clock, the log, the timeline, crash reports and black boxes go on as before.
+//! After a time with a wrong clock, the log, the timeline, crash reports and black boxes go on as
+//! before.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Documents and routes on real nodes: changeovers under faults, the sealed past, scopes, backups and the manual.
+//! Documents and routes on real nodes: changeovers under faults, the sealed past, scopes, backups
+//! and the manual.
 
 use std::time::Duration;
 
@@ -85,7 +86,8 @@ async fn each_node_changes_over_by_itself_also_cut_off_or_with_a_wrong_clock() {
     let cut_off = "control@3 gossip@3 requests@3 bulk@3";
     changes_over_under(&cluster, cut_off, "three").await;
 
-    // Its question about the latest past cannot be sealed, and no clock takes it back, also after a restart.
+    // Its question about the latest past cannot be sealed, and no clock takes it back, also after a
+    // restart.
     let latest = get(
         &cluster.client(2),
         &format!("{TARIFF}?at={}", WallTime::now().rfc3339()),

@@ -11,7 +11,8 @@ use crate::support::{Ended, ringfort_in};
 /// More than the socket buffers and the command's read-ahead hold.
 const FILE_BYTES: u64 = 32 << 20;
 
-/// Calls `change` once the body has begun. Returns the command's result, and whether the whole body arrived.
+/// Calls `change` once the body has begun. Returns the command's result, and whether the whole body
+/// arrived.
 fn upload(change: fn(&File) -> io::Result<()>) -> (Ended, bool) {
     let dir = tempfile::tempdir().unwrap();
     let file = File::create(dir.path().join("image")).unwrap();

@@ -1,4 +1,5 @@
-//! Large downloads by other people's programs while a machine dies, and many slow ones. `tests/run --files` raises the sizes.
+//! Large downloads by other people's programs while a machine dies, and many slow ones.
+//! `tests/run --files` raises the sizes.
 
 use std::fs;
 use std::path::Path;
@@ -39,7 +40,8 @@ impl Memory {
         }
     }
 
-    /// A node that starts scans its data, which fills its block cache whether or not anybody downloads.
+    /// A node that starts scans its data, which fills its block cache whether or not anybody
+    /// downloads.
     async fn after_start(client: &Client) -> Self {
         eventually("steady memory", async || {
             let mut memory = Self::of(client).await;

@@ -1,4 +1,5 @@
-//! Files in a cluster: rival uploads, a split, changed numbers, and the return of space after a crash.
+//! Files in a cluster: rival uploads, a split, changed numbers, and the return of space after a
+//! crash.
 
 use futures_util::future::join_all;
 use rustix::process::Signal;

@@ -210,7 +210,8 @@ async fn contacts_that_cannot_be_saved_raise_an_alarm() {
     set_up(&node, definition(&factory)).await;
     write(&device(&node, &factory, "a").await, "a").await;
 
-    // The removal of a fleet saves the table at once, unless the node had no time to notice that fleet.
+    // The removal of a fleet saves the table at once, unless the node had no time to notice that
+    // fleet.
     let has_alarm_after_save = async || {
         ask(&node.owner(), "PUT", "fleets/other", definition(&factory)).await;
         ask(&node.owner(), "DELETE", "fleets/other", Value::Null).await;

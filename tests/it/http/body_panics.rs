@@ -1,5 +1,5 @@
-//! A panic in the middle of a body: its connection ends, nothing that came of it looks whole, others live on, and there is
-//! a report of it.
+//! A panic in the middle of a body: its connection ends, nothing that came of it looks whole,
+//! others live on, and there is a report of it.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -48,7 +48,8 @@ async fn node_with_rows(dir: &tempfile::TempDir) -> (Node, PathBuf) {
     (node, file)
 }
 
-/// Waits until the drill has seen a word, and then that it is gone: only one that comes anew is taken once more.
+/// Waits until the drill has seen a word, and then that it is gone: only one that comes anew is
+/// taken once more.
 async fn drill(node: &Node, file: &PathBuf, word: &str, failure: &str) {
     for (text, told) in [
         (word, format!("failure={failure}")),

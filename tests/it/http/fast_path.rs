@@ -1,4 +1,5 @@
-//! The fast HTTP path and hyper give equal responses. `RINGFORT_SEED` and `RINGFORT_CASES` vary the requests.
+//! The fast HTTP path and hyper give equal responses. `RINGFORT_SEED` and `RINGFORT_CASES` vary the
+//! requests.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -47,7 +48,8 @@ impl Response {
         }
     }
 
-    /// Blanks what differs between any two requests: times, the request's id, and the version that a write made.
+    /// Blanks what differs between any two requests: times, the request's id, and the version that
+    /// a write made.
     fn comparable(mut self) -> Self {
         let document: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let varying: &[&str] = if document["outcome"] == "ok" {
@@ -76,7 +78,8 @@ impl Response {
     }
 }
 
-/// Sends a request on a new connection. The fast path gets it, unless an earlier request gave the connection to hyper.
+/// Sends a request on a new connection. The fast path gets it, unless an earlier request gave the
+/// connection to hyper.
 fn exchange(url: &str, request: &str, through_hyper: bool, half_closes: bool) -> Response {
     let mut to = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
     to.set_read_timeout(Some(TIMEOUT)).unwrap();

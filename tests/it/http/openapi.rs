@@ -1,5 +1,6 @@
-//! A node's answers fit its OpenAPI document: no field is extra or missing, and each has its type. `support::call` checks
-//! the answers that any test gets. The test here also reads every JSON route, on a node where each list has an entry.
+//! A node's answers fit its OpenAPI document: no field is extra or missing, and each has its type.
+//! `support::call` checks the answers that any test gets. The test here also reads every JSON
+//! route, on a node where each list has an entry.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Outgoing calls through a real Squid, from a machine that has neither a route to the servers nor DNS.
+//! Outgoing calls through a real Squid, from a machine that has neither a route to the servers nor
+//! DNS.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

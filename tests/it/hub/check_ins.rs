@@ -25,7 +25,8 @@ const TOKEN: &str = "header.claims.signature-of-the-site";
 const FAULTY: &str = "function price(reading) { console.log(reading); throw new Error(reading); }
 export default { fetch: async (request) => price(await request.text()) };";
 
-/// Records the body of each request, and sends the response that is set. An empty response never comes.
+/// Records the body of each request, and sends the response that is set. An empty response never
+/// comes.
 struct FakeHub {
     url: String,
     response: Arc<Mutex<String>>,
@@ -276,7 +277,8 @@ async fn the_window_confirms_its_download_as_an_installing_site() {
     })
     .await;
 
-    // A hub shows other sites the versions that are on trial, which the window would take for a withdrawn offer.
+    // A hub shows other sites the versions that are on trial, which the window would take for a
+    // withdrawn offer.
     let confirmation: Value = serde_json::from_str(&hub.bodies.lock()[1]).unwrap();
     assert_eq!(
         confirmation["check_in"]["installs_now"], true,

@@ -1,4 +1,5 @@
-//! Offers of releases and packages: what an admin installs, what the update window installs, and what neither does.
+//! Offers of releases and packages: what an admin installs, what the update window installs, and
+//! what neither does.
 
 use std::io::Read;
 
@@ -435,7 +436,8 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     })
     .await;
 
-    // The site has no relay. The list's success must not hide that, nor the mail's failure the offer.
+    // The site has no relay. The list's success must not hide that, nor the mail's failure the
+    // offer.
     set(&site.owner(), "hub_url", "mailto:sites@vendor.example").await;
     assert_eq!(
         ask(&site.owner(), "POST", "hub/check-in", json!({}))

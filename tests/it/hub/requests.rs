@@ -251,7 +251,8 @@ mod root {
         let _squid = start_squid(dir.path(), &proxy, hub.port);
         let mut nodes = start_site(&net, dir.path()).await;
 
-        // From the site's namespaces, the hub's loopback address leads nowhere but through the proxy.
+        // From the site's namespaces, the hub's loopback address leads nowhere but through the
+        // proxy.
         let hub_url = format!(
             "https://north:{}@127.0.0.2:{}",
             hub.token("north"),

@@ -1,5 +1,6 @@
-//! Random queries on the airports give what SQLite gives, after updates, deletes, a kill and a join. The check takes an eighth
-//! of the airports and 150 queries; `tests/run --indexes` takes all and 1,000.
+//! Random queries on the airports give what SQLite gives, after updates, deletes, a kill and a
+//! join. The check takes an eighth of the airports and 150 queries; `tests/run --indexes` takes all
+//! and 1,000.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! What an index costs and gives on three nodes (`tests/run --indexes`). `RINGFORT_BINARY` names another binary.
+//! What an index costs and gives on three nodes (`tests/run --indexes`). `RINGFORT_BINARY` names
+//! another binary.
 
 use std::time::{Duration, Instant};
 
@@ -60,7 +61,8 @@ async fn fill(client: &Client, bucket: &str, keys: u64) {
     );
 }
 
-/// Two clusters, so that the small one does not pay for the large one's tables. Each page has other keys.
+/// Two clusters, so that the small one does not pay for the large one's tables. Each page has other
+/// keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timed_a_page_among_a_million_keys_takes_as_long_as_among_a_tenth() {
     let clusters = [cluster().await, cluster().await];

@@ -1,4 +1,5 @@
-//! Ranges of keys, and indexes on fields: what they find, who may ask, and what a crash or damage does to them.
+//! Ranges of keys, and indexes on fields: what they find, who may ask, and what a crash or damage
+//! does to them.
 
 use futures_util::future::join_all;
 use ringfort::cli::client::Client;

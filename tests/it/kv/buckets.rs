@@ -1,5 +1,5 @@
-//! Buckets, tokens, users and who may call what, on a real node; and that the description of the surface is the
-//! surface: every route, the OpenAPI document, the metrics.
+//! Buckets, tokens, users and who may call what, on a real node; and that the description of the
+//! surface is the surface: every route, the OpenAPI document, the metrics.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! `GET /v1/kv/{bucket}` on a real node: byte order, pages, prefixes, keys that are not text, and what is not listed.
+//! `GET /v1/kv/{bucket}` on a real node: byte order, pages, prefixes, keys that are not text, and
+//! what is not listed.
 
 use std::collections::BTreeSet;
 

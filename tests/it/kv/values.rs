@@ -1,5 +1,5 @@
-//! `/v1/kv/{bucket}/{key}` on a real node: keys, siblings, conditions, retries, times to live, quorums, types, limits,
-//! contexts, HTTP/2.
+//! `/v1/kv/{bucket}/{key}` on a real node: keys, siblings, conditions, retries, times to live,
+//! quorums, types, limits, contexts, HTTP/2.
 
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -18,7 +18,8 @@ const MIB: usize = 1024 * 1024;
 /// The header of a writer that has read nothing: its value stays beside what is there.
 const BESIDE: (&str, &str) = ("ringfort-context", "none");
 
-/// A node with a siblings bucket `s`, an lww bucket `l`, and a client that may read and write values.
+/// A node with a siblings bucket `s`, an lww bucket `l`, and a client that may read and write
+/// values.
 async fn node(dir: &tempfile::TempDir) -> (Node, Client) {
     let node = Node::start(&dir.path().join("data")).await;
     bucket(&node, "s", json!({ "kind": "siblings" })).await;

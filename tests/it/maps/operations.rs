@@ -1,4 +1,5 @@
-//! Map buckets on real nodes: operations, strong fields, a split, and the features that carry records.
+//! Map buckets on real nodes: operations, strong fields, a split, and the features that carry
+//! records.
 
 use std::collections::BTreeMap;
 

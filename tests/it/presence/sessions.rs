@@ -1,4 +1,5 @@
-//! Presence on real nodes: moves, a killed node, a cut, renewals without a disk, limited tokens, backups and the manual.
+//! Presence on real nodes: moves, a killed node, a cut, renewals without a disk, limited tokens,
+//! backups and the manual.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -134,8 +135,9 @@ impl Fleet {
         Some(())
     }
 
-    /// Devices that share one connection, and take the next node after a failure. Renewals that are due go before arrivals,
-    /// or on a slow machine the first devices would really be silent for a TTL.
+    /// Devices that share one connection, and take the next node after a failure. Renewals that are
+    /// due go before arrivals, or on a slow machine the first devices would really be silent for a
+    /// TTL.
     async fn lane(&self, lane: usize, lanes: usize) {
         let mut node = lane % 3;
         let mut connection = None;
@@ -330,7 +332,8 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
         (!records().await.contains(&0)).then_some(())
     })
     .await;
-    // Each node reads all rows once at the first arrival, and that read may repair a copy. So one round warms up.
+    // Each node reads all rows once at the first arrival, and that read may repair a copy. So one
+    // round warms up.
     for node in &nodes {
         assert_eq!(get(node, "/a").await["machines"], json!(["n1"]));
     }

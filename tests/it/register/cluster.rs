@@ -1,4 +1,5 @@
-//! The register on three nodes: races for an id, a holder that falls silent, a minority, and a change of n.
+//! The register on three nodes: races for an id, a holder that falls silent, a minority, and a
+//! change of n.
 
 use futures_util::future::join_all;
 use rustix::process::Signal;

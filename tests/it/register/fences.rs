@@ -1,4 +1,5 @@
-//! Fences never repeat: after a restart, a restore, an accepted loss, and in a register that is created again.
+//! Fences never repeat: after a restart, a restore, an accepted loss, and in a register that is
+//! created again.
 
 use serde_json::json;
 

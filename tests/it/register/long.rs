@@ -1,4 +1,5 @@
-//! The long runs of the register (`tests/run --register`): real holders that are frozen or cut off, and a million held ids.
+//! The long runs of the register (`tests/run --register`): real holders that are frozen or cut off,
+//! and a million held ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -91,7 +92,8 @@ async fn until_all(holders: &[Holder], ids: usize, status: u16) {
     }
 }
 
-/// Each save counts the state up by one. So a save was accepted too late if a take with a higher fence did not see it.
+/// Each save counts the state up by one. So a save was accepted too late if a take with a higher
+/// fence did not see it.
 async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
     let client = cluster.client(0);
     let number = |line: &Value, field: &str| line[field].as_u64().unwrap();
@@ -146,7 +148,8 @@ async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
     told
 }
 
-/// The holder at the third node has all ids, and two rivals keep asking for them. `fault` begins and ends its absence.
+/// The holder at the third node has all ids, and two rivals keep asking for them. `fault` begins
+/// and ends its absence.
 async fn holder_is_away(what: &str, fault: fn(&Cluster, &Holder, bool)) {
     let ids = size("RINGFORT_HELD_IDS", 32);
     let away = Duration::from_secs(size("RINGFORT_AWAY_SECONDS", 30) as u64);
@@ -219,7 +222,8 @@ fn status_of(from: &mut BufReader<TcpStream>, line: &mut String) -> u16 {
     status
 }
 
-/// Sends `request(0)`, `request(1)` and so on, spread over all nodes, until one is `None`. Returns the rate and the median time.
+/// Sends `request(0)`, `request(1)` and so on, spread over all nodes, until one is `None`. Returns
+/// the rate and the median time.
 fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) -> (f64, Duration) {
     let urls = cluster.urls();
     let token = cluster.token();

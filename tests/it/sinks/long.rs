@@ -1,4 +1,5 @@
-//! The long runs of sinks (`tests/run --sinks`): a million changes into PostgreSQL under faults, and what a sink costs.
+//! The long runs of sinks (`tests/run --sinks`): a million changes into PostgreSQL under faults,
+//! and what a sink costs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -139,7 +140,8 @@ impl Drop for Program {
     }
 }
 
-/// Each key is written three times, and then deleted or written once more. So key and value name one change.
+/// Each key is written three times, and then deleted or written once more. So key and value name
+/// one change.
 fn operation(key: u64, round: u64) -> Value {
     if round == 3 && key.is_multiple_of(2) {
         json!({ "op": "delete", "bucket": "orders", "key": format!("k{key}") })
@@ -166,7 +168,8 @@ async fn acknowledge(clients: &[Client], mut node: usize, mut ops: Vec<Value>) {
     }
 }
 
-/// Writes these keys four times each, at most `rate` changes a second. `name` maps a number to its key.
+/// Writes these keys four times each, at most `rate` changes a second. `name` maps a number to its
+/// key.
 async fn write(
     clients: &[Client],
     groups: u64,

@@ -1,4 +1,5 @@
-//! Sinks with a URL: events, signatures, parking, the balance, a dead receiver, a full log and backups.
+//! Sinks with a URL: events, signatures, parking, the balance, a dead receiver, a full log and
+//! backups.
 
 use std::collections::BTreeMap;
 

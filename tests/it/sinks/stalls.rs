@@ -280,7 +280,8 @@ async fn a_sender_heeds_retry_after() {
     );
 }
 
-/// A record of a map with w = 1 is read from all its owners, so it cannot be read while one is down.
+/// A record of a map with w = 1 is read from all its owners, so it cannot be read while one is
+/// down.
 #[tokio::test]
 async fn an_unreadable_map_does_not_starve_the_other_buckets() {
     let mut cluster = Cluster::start(3).await;

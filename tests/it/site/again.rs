@@ -1,4 +1,5 @@
-//! Links of buckets that have a past: removed and linked again, emptied, copied by hand, or with a TTL.
+//! Links of buckets that have a past: removed and linked again, emptied, copied by hand, or with a
+//! TTL.
 
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};

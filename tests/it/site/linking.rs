@@ -179,7 +179,8 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
         .status,
         201
     );
-    // The first address takes connections and drops them, as a forwarded port of a dead machine does.
+    // The first address takes connections and drops them, as a forwarded port of a dead machine
+    // does.
     let url = nodes[0].url().await;
     let dead = Line::to(std::slice::from_ref(&url)).await;
     dead.set(State::Cut);

@@ -31,7 +31,8 @@ async fn write_many(site: &Client, prefix: &str, count: usize, value: Value) {
     join_all((0..8).map(lane)).await;
 }
 
-/// Waits until no change waits on either site. Then the sites must be equal, by `compare` and by their exports.
+/// Waits until no change waits on either site. Then the sites must be equal, by `compare` and by
+/// their exports.
 async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<String>> {
     reaches(office, "idle").await;
     reaches(plant, "idle").await;

@@ -120,7 +120,8 @@ async fn a_key_that_never_fits_the_line_holds_up_no_other() {
     .await;
 }
 
-/// A record of a map with w = 1 is read from all its owners, so it cannot be read while one is down.
+/// A record of a map with w = 1 is read from all its owners, so it cannot be read while one is
+/// down.
 async fn other_buckets_pass_an_unreadable_map(is_cluster_the_caller: bool) {
     let mut cluster = Cluster::start(3).await;
     let lone = Cluster::start(1).await;

@@ -1,4 +1,5 @@
-//! A source whose server accepts connections and never answers. The timeout is 60 s: `tests/run --hangs`.
+//! A source whose server accepts connections and never answers. The timeout is 60 s:
+//! `tests/run --hangs`.
 
 mod long {
     use serde_json::{Value, json};
@@ -60,7 +61,8 @@ mod long {
         until_alarm(&owner, "source_failed", true).await;
         assert_eq!(get(&owner, "kv/prices/bolt").await["price"], "old");
 
-        // Nobody orders another run. The next try may hang already, and then the one after it succeeds.
+        // Nobody orders another run. The next try may hang already, and then the one after it
+        // succeeds.
         line.resume();
         let is_imported =
             async || (get(&owner, "kv/prices/bolt").await["price"] == "newer").then_some(());

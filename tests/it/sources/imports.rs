@@ -860,10 +860,12 @@ async fn the_examples_of_the_manual_run() {
     assert_equals(&site.client, "meters", &rows(0..3)).await;
 }
 
-/// Mirrors the airports `copies` times over on a new node, then the same with 100 rows changed and 100 removed. Returns
-/// the worker's processor time in microseconds per row for both runs, and its peak memory in MiB.
+/// Mirrors the airports `copies` times over on a new node, then the same with 100 rows changed and
+/// 100 removed. Returns the worker's processor time in microseconds per row for both runs, and its
+/// peak memory in MiB.
 async fn measure(copies: u64) -> ([f64; 2], u64) {
-    // The block cache follows the machine's memory, and only the larger file fills it. This limit gives it 16 MiB everywhere.
+    // The block cache follows the machine's memory, and only the larger file fills it. This limit
+    // gives it 16 MiB everywhere.
     let group = Group::of("memory");
     group.allow(&["memory.limit_in_bytes", "memory.max"], "256M");
     let site = Site::start_with(&["sh", "-c", &group.launcher()]).await;

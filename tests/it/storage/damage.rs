@@ -1,4 +1,5 @@
-//! Damaged files: what is wrong is refused, reported or answered `corrupt`, never served as if it were right.
+//! Damaged files: what is wrong is refused, reported or answered `corrupt`, never served as if it
+//! were right.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,7 +31,8 @@ fn place(key: &str) -> IndexKey {
     IndexKey::new(BUCKET, &Key::new(key.as_bytes().to_vec()).unwrap())
 }
 
-/// Key `n` has been written this often in the end: the last value is the right one, every other is an older one.
+/// Key `n` has been written this often in the end: the last value is the right one, every other is
+/// an older one.
 fn versions(n: usize) -> usize {
     1 + usize::from(n.is_multiple_of(3)) + usize::from(n.is_multiple_of(7))
 }
@@ -204,7 +206,8 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
     let mut random = Random(timing::setting("RINGFORT_SEED", 0x5eed_0004));
     let mut outcomes = Outcomes::default();
     for turn in 0..flips {
-        // Every file in turn, so that the small ones, which hold the tree together, are not left out.
+        // Every file in turn, so that the small ones, which hold the tree together, are not left
+        // out.
         let file = &candidates[usize::try_from(turn).unwrap() % candidates.len()];
         let bits = std::fs::metadata(file).unwrap().len() * 8;
         // Zeros at the end of fjall's own journal say nothing: it is not read.

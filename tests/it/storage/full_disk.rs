@@ -1,4 +1,5 @@
-//! A disk that fills up: writes are refused honestly, everything else goes on, and room alone mends it.
+//! A disk that fills up: writes are refused honestly, everything else goes on, and room alone mends
+//! it.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ async fn write_on(
                     Some((200, _)) => acked.push(key),
                     Some((503 | 504 | 507, _)) => {}
                     Some((status, body)) => panic!("{status} {}", String::from_utf8_lossy(&body)),
-                    // The worker ended; nobody listens there until the next one is up, on another port.
+                    // The worker ended; nobody listens there until the next one is up, on another
+                    // port.
                     None => break,
                 }
             }
@@ -83,7 +85,8 @@ async fn roomless() -> Roomless {
     }
 }
 
-/// With some bytes left, more than the reserve, the index fails and the node starts anew while there is next to no room.
+/// With some bytes left, more than the reserve, the index fails and the node starts anew while
+/// there is next to no room.
 async fn fill_up_and_make_room(leave: u64) {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::new(dir.path(), 192);
@@ -115,7 +118,8 @@ async fn fill_up_and_make_room(leave: u64) {
         acked.extend(writer.await.unwrap());
     }
     disk.make_room();
-    // A worker whose index found no room takes writes until its next look at the disk, and then starts anew.
+    // A worker whose index found no room takes writes until its next look at the disk, and then
+    // starts anew.
     timing::until(
         "writes are taken again, by a worker that stays",
         async || {
@@ -198,7 +202,8 @@ async fn a_retry_of_what_is_stored_is_answered_on_a_full_disk_and_an_import_says
     );
 }
 
-/// As a copy-on-write file system without a block left: whoever writes into a segment or superblock finds no room.
+/// As a copy-on-write file system without a block left: whoever writes into a segment or superblock
+/// finds no room.
 const NO_BLOCKS: [&str; 7] = [
     "-f",
     "-o",
@@ -472,7 +477,8 @@ mod root {
             assert_eq!(wire.put("k", key).await.unwrap().0, 200);
         }
         let mut cause = String::new();
-        // The alarm may first have a count from the time while the disk filled, and the node frees files of its own.
+        // The alarm may first have a count from the time while the disk filled, and the node frees
+        // files of its own.
         timing::until("the alarm says that no file is left", async || {
             disk.fill_with_files();
             let status = node.status().await;
@@ -501,7 +507,8 @@ mod root {
             "{}",
             String::from_utf8_lossy(&removed.stderr)
         );
-        // Long enough for all that a node does by itself, above all that its index is proven, which hangs for want of a file.
+        // Long enough for all that a node does by itself, above all that its index is proven, which
+        // hangs for want of a file.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(15);
         timing::until("it has lasted", async || {
             // What frees some is taken again by whoever makes them.

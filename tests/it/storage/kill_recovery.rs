@@ -334,7 +334,8 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
         "{log}"
     );
     check(&node, &token, &told).await;
-    // A request that meets the closing of an idle connection is never read. One that was taken has its answer.
+    // A request that meets the closing of an idle connection is never read. One that was taken has
+    // its answer.
     let unanswered = told.unanswered.lock().unwrap().clone();
     let readings = wire::read_all(&node, &token, "k", &unanswered).await;
     assert_eq!(

@@ -1,4 +1,5 @@
-//! Damage on a lone machine, which has no other copy: what goes on beside it, and what its repair keeps.
+//! Damage on a lone machine, which has no other copy: what goes on beside it, and what its repair
+//! keeps.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,7 +57,8 @@ fn flip_bit_in(text: &str, files: &[PathBuf]) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Destroys the control entry that has this text, and the copy of the control state. Returns the doctor's report.
+/// Destroys the control entry that has this text, and the copy of the control state. Returns the
+/// doctor's report.
 async fn lose_control_entry(cluster: &mut Cluster, text: &str) -> String {
     let data = cluster.data(0);
     stop(cluster, 0).await;

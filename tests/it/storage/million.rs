@@ -1,4 +1,5 @@
-//! Many small keys on one node: memory, a page of a list, a start. 50,000 in the check, a million in the campaign.
+//! Many small keys on one node: memory, a page of a list, a start. 50,000 in the check, a million
+//! in the campaign.
 
 use std::fs;
 use std::io::Write;

@@ -1,5 +1,5 @@
-//! Acks and syncs, seen from outside: no answer before its fdatasync, one fdatasync for many writers, and no answer at
-//! all where the fdatasync fails.
+//! Acks and syncs, seen from outside: no answer before its fdatasync, one fdatasync for many
+//! writers, and no answer at all where the fdatasync fails.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -86,7 +86,8 @@ async fn every_answer_to_a_write_follows_the_fdatasync_that_covers_it() {
         assert_eq!(status, 200);
     }
     drop(wire);
-    // The client has the last answer before strace has written that call down; killing at once would lose it.
+    // The client has the last answer before strace has written that call down; killing at once
+    // would lose it.
     let ended = |call: &Call| {
         call.text.contains("<TCP:[")
             && call.text.contains("HTTP/1.1 200")
@@ -104,7 +105,8 @@ async fn every_answer_to_a_write_follows_the_fdatasync_that_covers_it() {
             .split_once('>')
             .is_some_and(|(file, _)| file.contains("/journal/") && file.ends_with(".seg"))
     };
-    // Everything else asks through the control socket, so TCP carries the answers to these writes only, one by one.
+    // Everything else asks through the control socket, so TCP carries the answers to these writes
+    // only, one by one.
     let answers: Vec<&Call> = calls.iter().filter(|call| ended(call)).collect();
     assert_eq!(answers.len(), WRITES);
     for (n, answer) in answers.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Strong buckets on real nodes: conditions that hold, the routes that they share with other kinds, and what they refuse.
+//! Strong buckets on real nodes: conditions that hold, the routes that they share with other kinds,
+//! and what they refuse.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -165,7 +166,8 @@ async fn one_creator_wins(clients: &[Client; 3]) {
     }
 }
 
-/// Nobody stops before the slowest has succeeded twice, so each gets through against all the others.
+/// Nobody stops before the slowest has succeeded twice, so each gets through against all the
+/// others.
 async fn sixteen_add_to_one_key(clients: &[Client; 3]) {
     assert_eq!(put(&clients[0], "s/sum", &[], 0).await.status, 200);
     let satisfied = AtomicUsize::new(0);

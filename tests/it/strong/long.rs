@@ -1,5 +1,6 @@
-//! Benchmarks of a strong bucket beside etcd (`tests/run --strong rate` and `gap`). Each has three nodes on this machine.
-//! `RINGFORT_BINARY` names another binary, `ROUNDS` and `SECONDS_EACH` set the length, and `etcd` comes from the `PATH`.
+//! Benchmarks of a strong bucket beside etcd (`tests/run --strong rate` and `gap`). Each has three
+//! nodes on this machine. `RINGFORT_BINARY` names another binary, `ROUNDS` and `SECONDS_EACH` set
+//! the length, and `etcd` comes from the `PATH`.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ use crate::support::{BINARY, Reply, assert_speed, strong};
 const CLIENTS: usize = 64;
 const KEYS_OF_A_CLIENT: usize = 16;
 const VALUE: Bytes = Bytes::from_static(&[b'x'; 1024]);
-/// etcd holds a write that it sent to a dead leader for 7 s. Clients that waited so long would overstate its gap.
+/// etcd holds a write that it sent to a dead leader for 7 s. Clients that waited so long would
+/// overstate its gap.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
 async fn ringfort() -> Cluster {
@@ -170,8 +172,8 @@ impl Writer {
     }
 }
 
-/// The longest time in ms that any one client went without a successful write. Each client stays with one key, so writes
-/// to keys that the victim had no part in hide nothing.
+/// The longest time in ms that any one client went without a successful write. Each client stays
+/// with one key, so writes to keys that the victim had no part in hide nothing.
 async fn longest_gap(writers: Vec<Writer>, kill: impl FnOnce()) -> f64 {
     let kill_at = Instant::now() + Duration::from_secs(2);
     // Long enough for the others to take the victim for dead.

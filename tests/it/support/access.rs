@@ -21,7 +21,8 @@ pub async fn limited(node: &Node, only: &[&str]) -> Client {
     client(&node.url().await, made["token"].as_str())
 }
 
-/// Writes a new authority to `site-ca.pem`, and its certificate for `name` to `server.pem` and `server.key`.
+/// Writes a new authority to `site-ca.pem`, and its certificate for `name` to `server.pem` and
+/// `server.key`.
 pub fn write_certificates(dir: &Path, authority: &str, name: &str) {
     let mut params = CertificateParams::default();
     params

@@ -136,7 +136,8 @@ pub async fn start_app(setup: &str, code: &str) -> (Vendor, Node, Client) {
     (vendor, node, owner)
 }
 
-/// Removes a bucket that the running version declares, by way of a version without it and a rollback.
+/// Removes a bucket that the running version declares, by way of a version without it and a
+/// rollback.
 pub async fn lose_bucket(vendor: &Vendor, owner: &Client, bucket: &str) {
     let code = fs::read(vendor.path("app.js")).unwrap();
     vendor.write("app.js", "export default { fetch: () => new Response() };");

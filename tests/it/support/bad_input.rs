@@ -141,8 +141,8 @@ impl Bench {
         least
     }
 
-    /// Sends bytes on a connection of their own and returns all that is answered until the node closes it. What waits
-    /// for more is told after a while that there is none.
+    /// Sends bytes on a connection of their own and returns all that is answered until the node
+    /// closes it. What waits for more is told after a while that there is none.
     pub async fn raw(&self, bytes: &[u8]) -> Answered {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         let (mut from, mut to) = stream.split();
@@ -192,7 +192,8 @@ pub struct WellBehaved {
 }
 
 impl WellBehaved {
-    /// Stores and reads a small value again and again, on connections that are new now and then, until told to stop.
+    /// Stores and reads a small value again and again, on connections that are new now and then,
+    /// until told to stop.
     pub async fn during(bench: &Bench, attack: impl Future<Output = ()>) -> Self {
         let url = format!("http://{}", bench.address);
         let mut seen = Self {
@@ -233,7 +234,8 @@ impl WellBehaved {
         seen
     }
 
-    /// All of them were served, and none waited for long. A put and a get each; a write is on disk when it is answered.
+    /// All of them were served, and none waited for long. A put and a get each; a write is on disk
+    /// when it is answered.
     pub fn check(&self, what: &str) {
         let at = |share: usize| {
             self.micros[(self.micros.len() * share / 1000).min(self.micros.len() - 1)] as f64

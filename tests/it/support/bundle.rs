@@ -31,7 +31,8 @@ pub async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)
     (made, names.into_iter().map(read).collect())
 }
 
-/// Makes bundles until the report has all these words in the section with that id; returns the last one.
+/// Makes bundles until the report has all these words in the section with that id; returns the last
+/// one.
 pub async fn says(node: &Node, id: &str, words: &[&str]) -> Value {
     let deadline = Instant::now() + TIMEOUT;
     loop {

@@ -1,4 +1,5 @@
-//! Control groups of a test's own, by which the system limits a service or a container. Gone when dropped.
+//! Control groups of a test's own, by which the system limits a service or a container. Gone when
+//! dropped.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -85,8 +85,8 @@ pub fn run(node: &Node, words: &[&str]) -> Ended {
     ended(command)
 }
 
-/// A run with `--json` that was answered and in which nothing failed. Whether all that was due could be sent before the
-/// end depends on the machine.
+/// A run with `--json` that was answered and in which nothing failed. Whether all that was due
+/// could be sent before the end depends on the machine.
 #[track_caller]
 pub fn nothing_failed(run: &Ended) {
     let report = run.json();

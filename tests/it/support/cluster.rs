@@ -32,7 +32,8 @@ pub struct Cluster {
 pub fn free_ports(count: u16) -> u16 {
     const BLOCK: u16 = 32;
     assert!(count < BLOCK);
-    // A socket on the last port of a block marks it as taken, also while the test has no server on the others.
+    // A socket on the last port of a block marks it as taken, also while the test has no server on
+    // the others.
     let reserve = |base: &u16| {
         TcpListener::bind(("127.0.0.1", base + BLOCK - 1))
             .map(std::mem::forget)
@@ -151,7 +152,8 @@ impl Cluster {
 
     pub fn signal(&self, node: usize, signal: Signal) {
         kill_process_group(self.pid(node), signal).unwrap();
-        // A process stops only when one of its threads gets a processor. Until then the others may still answer.
+        // A process stops only when one of its threads gets a processor. Until then the others may
+        // still answer.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(2);
         while signal == Signal::STOP
             && has_thread_in(self.pid(node), &["R", "S"])
@@ -209,7 +211,8 @@ impl Cluster {
         Client::new(Target::Socket(self.data(node).join("ctl.sock")), None)
     }
 
-    /// The whole audit as a node has it: the history of the control state, as far as somebody gave it.
+    /// The whole audit as a node has it: the history of the control state, as far as somebody gave
+    /// it.
     async fn audit(&self, node: usize) -> Option<Vec<Value>> {
         let mut entries: Vec<Value> = Vec::new();
         loop {
@@ -234,7 +237,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until every node tells the same audit up to its last entry. Each carries a hash of all before it.
+    /// Waits until every node tells the same audit up to its last entry. Each carries a hash of all
+    /// before it.
     pub async fn has_one_history(&self, nodes: &[usize]) -> Vec<Value> {
         eventually("one history", async || {
             let mut told = Vec::new();
@@ -284,7 +288,8 @@ pub async fn kill(cluster: &Cluster, node: usize) {
     .await;
 }
 
-/// Where a node listens to others, as another one has noted it for its crash senders, once all have.
+/// Where a node listens to others, as another one has noted it for its crash senders, once all
+/// have.
 pub async fn peer_address(cluster: &Cluster, of: u64) -> String {
     for node in 0..3 {
         eventually("whom a crash sender calls is noted", async || {

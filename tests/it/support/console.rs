@@ -141,7 +141,8 @@ impl Browser {
     }
 }
 
-/// Fetches the page of a form's result if the reply redirects to one, and otherwise returns the reply.
+/// Fetches the page of a form's result if the reply redirects to one, and otherwise returns the
+/// reply.
 pub async fn follow_result(client: &Client, headers: &[(&str, &str)], reply: Reply) -> Reply {
     match reply
         .header("location")

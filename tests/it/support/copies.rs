@@ -61,7 +61,8 @@ pub async fn convergence(cluster: &Cluster, node: usize) -> Option<Value> {
     answer.ok()
 }
 
-/// Waits until all nodes say that all owners of all partitions hold the same; returns how long that took.
+/// Waits until all nodes say that all owners of all partitions hold the same; returns how long that
+/// took.
 pub async fn equal(cluster: &Cluster) -> Duration {
     let began = Instant::now();
     eventually("equal owners", async || {

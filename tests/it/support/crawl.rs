@@ -8,7 +8,8 @@ use crate::support::call;
 use crate::support::console::{Browser, HTML};
 use crate::support::html_forms::{Submission, links, submissions};
 
-/// The parameters that choose what a page edits. Links with others only filter or page, often without end.
+/// The parameters that choose what a page edits. Links with others only filter or page, often
+/// without end.
 const FOLLOWED_PARAMETERS: [&str; 8] = ["k", "edit", "as", "v", "rule", "id", "class", "show"];
 
 /// The console's route for a request. A fixed segment wins over a parameter.

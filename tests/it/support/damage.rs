@@ -50,7 +50,8 @@ pub fn cut(path: &Path, len: u64) {
         .unwrap();
 }
 
-/// Writes more than the journal's first segment holds. After the next checkpoint, earlier writes are only in the index.
+/// Writes more than the journal's first segment holds. After the next checkpoint, earlier writes
+/// are only in the index.
 pub async fn outgrow_the_first_segment(client: &Client) {
     until("a bucket", async || {
         call(client, "PUT", "/v1/buckets/padding", &[], "{}")

@@ -46,7 +46,8 @@ pub fn output_of(command: Command) -> String {
     ran.out
 }
 
-/// Runs a statement in one of the example's SQLite files. Gives the first number of the result, or 0.
+/// Runs a statement in one of the example's SQLite files. Gives the first number of the result,
+/// or 0.
 pub fn sql(dir: &Path, file: &str, statement: &str) -> u64 {
     let code = "import sqlite3, sys\nwith sqlite3.connect(sys.argv[1]) as db: print(*db.execute(sys.argv[2]).fetchone() or [0])";
     ended(program(dir, "python3", &["-c", code, file, statement]))

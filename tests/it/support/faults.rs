@@ -34,8 +34,8 @@ pub fn fail_syncs(worker: Pid) -> Child {
         .unwrap()
 }
 
-/// Every positioned read of a request fails until the returned process ends. The store's own threads are spared, because
-/// a failed compaction restarts the node.
+/// Every positioned read of a request fails until the returned process ends. The store's own
+/// threads are spared, because a failed compaction restarts the node.
 pub fn fail_reads(worker: Pid) -> Child {
     let threads = std::fs::read_dir(format!("/proc/{}/task", worker.as_raw_nonzero()))
         .unwrap()

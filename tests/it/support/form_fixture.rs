@@ -1,4 +1,5 @@
-//! A node that uses every feature with a form, with values that a careless form would round, trim or drop.
+//! A node that uses every feature with a form, with values that a careless form would round, trim
+//! or drop.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -269,7 +270,8 @@ impl Fixture {
         }
     }
 
-    /// What the API says about everything that a form can edit. Secrets cannot be read, but their changes are audited.
+    /// What the API says about everything that a form can edit. Secrets cannot be read, but their
+    /// changes are audited.
     pub async fn snapshot(&self) -> BTreeMap<String, Value> {
         let mut all = BTreeMap::new();
         for path in [

@@ -125,7 +125,8 @@ pub async fn call(
     reply
 }
 
-/// Requests for JSON that return a refusal as the commands do. The answer must fit the OpenAPI document.
+/// Requests for JSON that return a refusal as the commands do. The answer must fit the OpenAPI
+/// document.
 pub trait Ask {
     async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure>;
     async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure>;

@@ -23,7 +23,8 @@ pub struct Hub {
     pub vendor: Vendor,
     /// It has the scope `data`.
     pub staff: Client,
-    /// For HTTP at 127.0.0.1, and for HTTPS at 127.0.0.2. With one address, the pages would have only HTTPS.
+    /// For HTTP at 127.0.0.1, and for HTTPS at 127.0.0.2. With one address, the pages would have
+    /// only HTTPS.
     pub port: u16,
 }
 
@@ -231,7 +232,8 @@ impl Hub {
     }
 }
 
-/// Waits until `GET /v1/hub` of a site satisfies the condition. The timeout allows for a check-in that times out.
+/// Waits until `GET /v1/hub` of a site satisfies the condition. The timeout allows for a check-in
+/// that times out.
 pub async fn until_view(site: &Node, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
     eventually_within(Duration::from_secs(120), what, async || {
         Some(get(&site.owner(), "hub").await).filter(&holds)

@@ -15,7 +15,8 @@ const NARROW_BYTES: u64 = 100_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Up,
-    /// New connections break after [`NARROW_BYTES`] in one direction. So a large call fails as on a slow line, but at once.
+    /// New connections break after [`NARROW_BYTES`] in one direction. So a large call fails as on a
+    /// slow line, but at once.
     Narrow,
     Cut,
 }

@@ -1,5 +1,5 @@
-//! Machines for tests: network namespaces with a cable each to a switch in one more of them, and where a test wants it one
-//! cable to the host. Gone when dropped, also by a panic.
+//! Machines for tests: network namespaces with a cable each to a switch in one more of them, and
+//! where a test wants it one cable to the host. Gone when dropped, also by a panic.
 
 use std::path::Path;
 use std::process::Command;
@@ -76,7 +76,8 @@ impl Machines {
             run(&[
                 "ip", "link", "add", host, "type", "veth", "peer", "name", "host", "netns", &switch,
             ]);
-            // An IPv6 address would appear a second or two later, and Chromium then drops its connections.
+            // An IPv6 address would appear a second or two later, and Chromium then drops its
+            // connections.
             let _without_ipv6 =
                 std::fs::write(format!("/proc/sys/net/ipv6/conf/{host}/disable_ipv6"), "1");
             run(&[
@@ -177,7 +178,8 @@ impl Machines {
         );
     }
 
-    /// Limits what it sends to this rate, such as `256kbit`, with a queue of half a second. `None` lifts the limit.
+    /// Limits what it sends to this rate, such as `256kbit`, with a queue of half a second. `None`
+    /// lifts the limit.
     pub fn throttle(&self, number: usize, rate: Option<&str>) {
         let queue = rate.map_or(vec!["pfifo"], |rate| {
             vec!["tbf", "rate", rate, "burst", "4kb", "latency", "500ms"]

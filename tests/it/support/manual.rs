@@ -13,7 +13,8 @@ pub fn fenced_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
         .map(|block| block.split_once('\n').expect("a newline after the fence"))
 }
 
-/// Returns the blocks in one language. Panics if there are none, so that a test cannot pass by running nothing.
+/// Returns the blocks in one language. Panics if there are none, so that a test cannot pass by
+/// running nothing.
 #[track_caller]
 pub fn code_blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
     let blocks: Vec<_> = fenced_blocks(page)
@@ -45,7 +46,8 @@ pub async fn run_manual(page: &str, node: &Node) -> String {
     ran.out
 }
 
-/// Runs a script as the node's owner, beside its data directory. Expects this exit code, and returns all output.
+/// Runs a script as the node's owner, beside its data directory. Expects this exit code, and
+/// returns all output.
 #[track_caller]
 pub fn shell(node: &Node, script: &str, code: i32) -> String {
     let path = format!(

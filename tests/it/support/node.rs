@@ -182,8 +182,8 @@ impl Node {
         let _gone = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         let _reaped = self.child.wait();
 
-        // The worker can outlive its supervisor for a moment, and its control socket accepts connections until then.
-        // The deadline is for a thread that waits on a frozen file system.
+        // The worker can outlive its supervisor for a moment, and its control socket accepts
+        // connections until then. The deadline is for a thread that waits on a frozen file system.
         let deadline = Instant::now() + Duration::from_secs(5);
         while has_thread_in(group, &["R", "S", "D"]) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));

@@ -9,7 +9,8 @@ use crate::support::Reply;
 
 pub static DOCUMENT: LazyLock<Value> = LazyLock::new(openapi_document);
 
-/// The paths as the router matches them. Literal segments sort before `{`, so the first match is the router's.
+/// The paths as the router matches them. Literal segments sort before `{`, so the first match is
+/// the router's.
 static TEMPLATES: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {
     let mut all: Vec<_> = route_set()
         .rows
@@ -34,7 +35,8 @@ fn fits(template: &str, path: &str) -> bool {
         )
 }
 
-/// Panics unless a success is described with its status and JSON, and a problem document has the common form.
+/// Panics unless a success is described with its status and JSON, and a problem document has the
+/// common form.
 pub fn check(method: &str, path: &str, reply: &Reply) {
     // An older release has its own document, and a timed run must not measure this.
     static IS_OFF: LazyLock<bool> = LazyLock::new(|| {
@@ -78,7 +80,8 @@ pub fn check(method: &str, path: &str, reply: &Reply) {
     }
 }
 
-/// All ways in which a value differs from a schema, in the words of JSON Schema that the document uses.
+/// All ways in which a value differs from a schema, in the words of JSON Schema that the document
+/// uses.
 pub fn differences(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let schema = document.pointer(reference.trim_start_matches('#')).unwrap();
@@ -102,7 +105,8 @@ pub fn differences(document: &Value, schema: &Value, value: &Value, at: &str) ->
     let mut found = Vec::new();
     for (name, member) in value.as_object().into_iter().flatten() {
         let at = format!("{at}/{name}");
-        // The document allows further fields, for the sake of later releases. This release must describe all of its own.
+        // The document allows further fields, for the sake of later releases. This release must
+        // describe all of its own.
         match schema["properties"].get(name).or(schema
             .get("additionalProperties")
             .filter(|others| **others != false))

@@ -38,7 +38,8 @@ pub fn cpu_time(pid: u64) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let (_, fields) = stat.rsplit_once(") ").unwrap();
 
-    // `utime` and `stime` are fields 14 and 15 of proc_pid_stat(5), in ticks of 10 ms. `fields` starts at the third.
+    // `utime` and `stime` are fields 14 and 15 of proc_pid_stat(5), in ticks of 10 ms. `fields`
+    // starts at the third.
     let ticks: u64 = fields
         .split(' ')
         .skip(11)

@@ -1,4 +1,5 @@
-//! An OpenID provider: `oidc-provider` from npm. `browser/provider/provider.js` describes the plans that it takes.
+//! An OpenID provider: `oidc-provider` from npm. `browser/provider/provider.js` describes the plans
+//! that it takes.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::process::{ChildStdout, Command, Stdio};

@@ -171,7 +171,8 @@ impl Held {
     }
 }
 
-/// Gives an id to `one`, which loses it to `two`. Returns the hold of `two`, and the name of the refused state of `one`.
+/// Gives an id to `one`, which loses it to `two`. Returns the hold of `two`, and the name of the
+/// refused state of `one`.
 pub async fn hand_over(admin: &Client, [one, two]: [&Gate; 2], id: &str) -> (Held, String) {
     let old = one.hold(id).await;
     assert_eq!(ask(admin, "POST", &format!("/{id}/free")).await.status, 204);
@@ -195,7 +196,8 @@ pub async fn furnish(admin: &Client, id: &str) -> (Held, String) {
     hand_over(admin, gates.each_ref(), id).await
 }
 
-/// After a restore or a loss: the id is free, its earlier fence is refused, and the next one is higher.
+/// After a restore or a loss: the id is free, its earlier fence is refused, and the next one is
+/// higher.
 pub async fn is_outdated(client: &Client, earlier: &Held) -> Held {
     let gate = Gate::begin(client, &format!("after-{}", earlier.fence), 3600).await;
     let view = eventually("a look-up", async || {

@@ -31,7 +31,8 @@ impl Proxy {
         Self::start_with(dir, &format!("http://127.0.0.1:{port}"), &server).await
     }
 
-    /// With these directives in its `http` block. They must listen on loopback at the port of `url`.
+    /// With these directives in its `http` block. They must listen on loopback at the port of
+    /// `url`.
     pub async fn start_with(dir: &Path, url: &str, directives: &str) -> Self {
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|kind| format!("{kind}_temp_path {kind};"))

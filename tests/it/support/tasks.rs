@@ -11,7 +11,8 @@ use crate::support::{eventually, timing};
 /// A schedule that leaves all runs to the test.
 pub const RARELY: &str = "400d";
 
-/// How often a takeover is measured. With more than one round the machine is the test's own, and the bounds are exact.
+/// How often a takeover is measured. With more than one round the machine is the test's own, and
+/// the bounds are exact.
 pub fn rounds() -> u64 {
     timing::setting("RINGFORT_TAKEOVERS", 1)
 }

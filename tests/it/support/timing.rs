@@ -14,8 +14,9 @@ pub fn is_timed() -> bool {
     std::env::var_os("RINGFORT_TIMED").is_some()
 }
 
-/// Asserts how fast this machine did something, but only where `RINGFORT_TIMED` is set: in the check, beside other tests,
-/// a time says nothing about the product. List each test that calls this in the profile `timed` of `.config/nextest.toml`.
+/// Asserts how fast this machine did something, but only where `RINGFORT_TIMED` is set: in the
+/// check, beside other tests, a time says nothing about the product. List each test that calls this
+/// in the profile `timed` of `.config/nextest.toml`.
 #[track_caller]
 pub fn assert_speed(holds: bool, measured: impl std::fmt::Display) {
     assert!(holds || !is_timed(), "too slow: {measured}");
@@ -35,7 +36,8 @@ pub async fn eventually_within<T>(
     poll(timeout, what, backoff, probe).await
 }
 
-/// Like [`eventually`], but without backoff: for a state that lasts only a moment, or a probe that is itself the load.
+/// Like [`eventually`], but without backoff: for a state that lasts only a moment, or a probe that
+/// is itself the load.
 pub async fn poll_fast<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
     poll(TIMEOUT, what, |_| POLL_MIN, probe).await
 }
@@ -59,8 +61,8 @@ async fn poll<T>(
 
 /// Returns the pause before the next poll: a tenth of the time waited so far.
 ///
-/// Most waits are for a node's timer, and polling those at full rate starves the other tests. Timed runs do not back
-/// off, because they measure the wait.
+/// Most waits are for a node's timer, and polling those at full rate starves the other tests. Timed
+/// runs do not back off, because they measure the wait.
 pub fn backoff(waited: Duration) -> Duration {
     if is_timed() {
         POLL_MIN
@@ -69,7 +71,8 @@ pub fn backoff(waited: Duration) -> Duration {
     }
 }
 
-/// Limits a loop of background load to 50 rounds a second in the check. Timed runs apply the full load.
+/// Limits a loop of background load to 50 rounds a second in the check. Timed runs apply the full
+/// load.
 pub async fn throttle() {
     if !is_timed() {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -29,7 +29,8 @@ pub fn counts(report: &Value) -> [u64; 4] {
         .map(|name| report[name].as_u64().unwrap_or_else(|| panic!("{report}")))
 }
 
-/// `fails TEXT COMMAND…` expects a failure with that text. `holds BUCKET` compares a bucket with `in.csv`.
+/// `fails TEXT COMMAND…` expects a failure with that text. `holds BUCKET` compares a bucket with
+/// `in.csv`.
 const PRELUDE: &str = r#"
     exec 9>&2; BASH_XTRACEFD=9
     set -euxo pipefail

@@ -104,7 +104,8 @@ pub async fn prepare(node: &Node, bucket: &str) -> String {
     made["token"].as_str().unwrap().to_owned()
 }
 
-/// The only value that a key may ever have: begins with the key, ends with bytes drawn from it, of varying length.
+/// The only value that a key may ever have: begins with the key, ends with bytes drawn from it, of
+/// varying length.
 fn value_of(key: &str) -> Vec<u8> {
     let seed = key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)

@@ -1,4 +1,5 @@
-//! The seeds of the fuzzers, replayed: what once was found stays found. The fuzzers themselves are `tests/run --fuzz`.
+//! The seeds of the fuzzers, replayed: what once was found stays found. The fuzzers themselves are
+//! `tests/run --fuzz`.
 
 use std::path::Path;
 

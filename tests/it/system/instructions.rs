@@ -1,6 +1,7 @@
-//! How many instructions the work of a request takes, held against what it took before: a count does not depend on how busy
-//! the machine is, so speed cannot leak away unnoticed. After a change that is meant, `RINGFORT_COUNT_ANEW=1` writes the new
-//! figures into `instructions.txt`. They are those of the test profile; `tests/run --performance` counts them.
+//! How many instructions the work of a request takes, held against what it took before: a count
+//! does not depend on how busy the machine is, so speed cannot leak away unnoticed. After a change
+//! that is meant, `RINGFORT_COUNT_ANEW=1` writes the new figures into `instructions.txt`. They are
+//! those of the test profile; `tests/run --performance` counts them.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,8 +11,8 @@ mod scenarios;
 
 /// Pieces of work that are counted.
 const TIMES: u64 = 300;
-/// Parts of 100 by which a figure may differ. One program always has the same figures within 0.1; but what the compiler puts
-/// where after a change elsewhere moved the smallest of them by 5.
+/// Parts of 100 by which a figure may differ. One program always has the same figures within 0.1;
+/// but what the compiler puts where after a change elsewhere moved the smallest of them by 5.
 const TOLERANCE: f64 = 10.0;
 /// Says what is to be done, in the program that is counted.
 const SCENARIO: &str = "RINGFORT_SCENARIO";

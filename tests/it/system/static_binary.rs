@@ -1,4 +1,5 @@
-//! The binary needs nothing but a kernel: it is static, and runs in an empty root without a network.
+//! The binary needs nothing but a kernel: it is static, and runs in an empty root without a
+//! network.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -156,8 +156,9 @@ async fn the_command_ends_in_time_when_alone_itself_is_killed_or_stopped() {
     assert!(acts(dir.path()).is_sorted_by_key(|act| act.fence));
 }
 
-/// Starts three jobs: in another process group, in another session, and as a daemon. They note SIGTERM and go on until their
-/// directory is removed. The command itself ends when the file `end` appears.
+/// Starts three jobs: in another process group, in another session, and as a daemon. They note
+/// SIGTERM and go on until their directory is removed. The command itself ends when the file `end`
+/// appears.
 const SCATTERED: &str = r#"
     job='trap "echo $$ >> warned" TERM; echo $$ >> jobs; while test -e jobs; do sleep 0.1; done'
     echo $$ > command

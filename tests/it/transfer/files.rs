@@ -1,5 +1,5 @@
-//! The files that people have: workbooks, title lines, R's tables. `stations.xlsx` and `stations.csv` are one sheet as
-//! LibreOffice saves it.
+//! The files that people have: workbooks, title lines, R's tables. `stations.xlsx` and
+//! `stations.csv` are one sheet as LibreOffice saves it.
 
 use serde_json::json;
 

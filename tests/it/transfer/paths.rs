@@ -1,11 +1,13 @@
-//! Commands take the paths that people give Unix tools, and files that were compressed or unpacked on their way.
+//! Commands take the paths that people give Unix tools, and files that were compressed or unpacked
+//! on their way.
 
 use crate::support::cluster;
 use crate::support::transfer::succeeds;
 
 #[tokio::test]
 async fn output_goes_through_links_pipes_and_descriptors() {
-    // Devices are named through links, so that a regression replaces the link and not the machine's device.
+    // Devices are named through links, so that a regression replaces the link and not the machine's
+    // device.
     succeeds(
         r#"
         e() { r export parts --format csv "$@"; }

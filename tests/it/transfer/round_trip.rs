@@ -1,5 +1,5 @@
-//! Import, export and batch on a real node: the real data there and back, repeated and resumed, kept byte for byte,
-//! and refused row by row or as a whole.
+//! Import, export and batch on a real node: the real data there and back, repeated and resumed,
+//! kept byte for byte, and refused row by row or as a whole.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -711,7 +711,8 @@ async fn batch(client: &Client, ops: Value) -> Reply {
     .await
 }
 
-/// A node with a siblings bucket `s`, an lww bucket `l`, and a client that may read and write values.
+/// A node with a siblings bucket `s`, an lww bucket `l`, and a client that may read and write
+/// values.
 async fn node_for_batches(dir: &tempfile::TempDir) -> (Node, Client) {
     let node = start(dir).await;
     let owner = node.owner();

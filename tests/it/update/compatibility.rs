@@ -1,5 +1,6 @@
-//! What users and programs rely on stays. Every command, option, route, parameter, schema and field of release 0.5.0 is in
-//! `tests/fixtures/surface-0.5.0.txt`, and is still there. A line leaves that file only with an entry in the changelog.
+//! What users and programs rely on stays. Every command, option, route, parameter, schema and field
+//! of release 0.5.0 is in `tests/fixtures/surface-0.5.0.txt`, and is still there. A line leaves
+//! that file only with an entry in the changelog.
 
 use std::collections::BTreeSet;
 use std::path::Path;

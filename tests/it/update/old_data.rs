@@ -1,4 +1,5 @@
-//! The data directories and backups of every release open whole. `tests/make-fixture` has written them.
+//! The data directories and backups of every release open whole. `tests/make-fixture` has written
+//! them.
 
 use std::fs;
 use std::path::Path;
@@ -48,7 +49,8 @@ impl Fixture {
         }
     }
 
-    /// The members know each other by fixed addresses, so only one test may start the cluster of a release.
+    /// The members know each other by fixed addresses, so only one test may start the cluster of a
+    /// release.
     fn spawn_member(&self, at: usize) -> Node {
         let address = self.expected["cluster"]["addresses"][at].as_str().unwrap();
         let words = ["--listen", "http://127.0.0.1:0", "--peer-listen", address];

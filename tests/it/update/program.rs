@@ -85,7 +85,8 @@ async fn the_launcher_and_the_commands_follow_when_the_way_back_closes() {
         "nothing has restarted"
     );
 
-    // The new launcher tests the next release, whose successor closes the way back without an order.
+    // The new launcher tests the next release, whose successor closes the way back without an
+    // order.
     update(&node, "9.1.0").await;
     update(&node, "9.2.0").await;
     assert_eq!(launcher(&node), "9.1.0");
@@ -184,7 +185,8 @@ impl Installation {
         for name in ["bin", "keys"] {
             fs::create_dir(installation.path(name)).unwrap();
         }
-        // By another process, because a child of this one could inherit the open file, and keep it from being executed.
+        // By another process, because a child of this one could inherit the open file, and keep it
+        // from being executed.
         assert!(
             Command::new("cp")
                 .arg(BINARY)
@@ -208,7 +210,8 @@ impl Installation {
         fs::set_permissions(self.path(name), Permissions::from_mode(mode)).unwrap();
     }
 
-    /// Writes `signed.tar.gz` and the unsigned `packed.tar.gz`. Their program leaves the file `ran`.
+    /// Writes `signed.tar.gz` and the unsigned `packed.tar.gz`. Their program leaves the file
+    /// `ran`.
     fn sign(&self, name: &str) {
         release(
             self.0.path(),

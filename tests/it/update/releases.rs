@@ -1,5 +1,5 @@
-//! Updates of real machines. The releases are this program under another name, behind a script of one line; the bad ones have a
-//! fault in it.
+//! Updates of real machines. The releases are this program under another name, behind a script of
+//! one line; the bad ones have a fault in it.
 
 use std::fs::{self};
 use std::path::Path;

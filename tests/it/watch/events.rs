@@ -1,4 +1,5 @@
-//! The watch on real nodes: what it announces, to whom, and that a copy which follows it stays right under faults.
+//! The watch on real nodes: what it announces, to whom, and that a copy which follows it stays
+//! right under faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -263,7 +264,8 @@ impl Mirror {
     }
 }
 
-/// 250 changes: a hundred new keys are written twice, and half of them deleted. So no later write hides a lost event.
+/// 250 changes: a hundred new keys are written twice, and half of them deleted. So no later write
+/// hides a lost event.
 async fn change_keys(client: &Client, group: usize) {
     for (op, keys, value) in [
         ("put", 100, Some(1)),

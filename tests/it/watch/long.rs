@@ -1,4 +1,5 @@
-//! The time from a write's acknowledgement to its event, beside etcd's where `ETCD` names that program.
+//! The time from a write's acknowledgement to its event, beside etcd's where `ETCD` names that
+//! program.
 
 use std::collections::BTreeMap;
 use std::process::{Child, Command};
@@ -23,7 +24,8 @@ const WRITERS: u32 = 50;
 /// When the event of each write came.
 type Heard = Arc<Mutex<BTreeMap<u32, Instant>>>;
 
-/// Writes 1,000 keys a second, prints the delays, and returns the 99th percentile of those after the acknowledgement.
+/// Writes 1,000 keys a second, prints the delays, and returns the 99th percentile of those after
+/// the acknowledgement.
 async fn measure(
     name: &str,
     client: &Client,

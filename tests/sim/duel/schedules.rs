@@ -36,7 +36,8 @@ pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> 
     duel.verdict()
 }
 
-/// One node writes ten times, and another reads after each write. Returns the numbers of first and second rounds.
+/// One node writes ten times, and another reads after each write. Returns the numbers of first and
+/// second rounds.
 pub fn rounds_of_repeated_writes(mutant: Option<Mutant>) -> Result<(usize, usize), String> {
     let mut duel = Duel::calm(mutant);
     for value in 0..10 {
@@ -105,7 +106,8 @@ impl Duel {
         self.play([0, 1, 2], |_, _| true);
     }
 
-    /// Runs until nothing is left to do. Only these owners hear each other, and no new request begins.
+    /// Runs until nothing is left to do. Only these owners hear each other, and no new request
+    /// begins.
     fn play(&mut self, among: [usize; 3], arrives: impl Fn(usize, &Message) -> bool) {
         while let Some(event) = self.queue.next() {
             match &event {

@@ -1,4 +1,5 @@
-//! A node as a coordinator: a device's request becomes a core, and the core's effects become questions to owners.
+//! A node as a coordinator: a device's request becomes a core, and the core's effects become
+//! questions to owners.
 
 use std::sync::Arc;
 
@@ -111,7 +112,8 @@ impl Node {
             }
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
-            // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
+            // The device has seen what has not come here, or replaces what the cluster has, or may
+            // repeat what was done elsewhere.
             let key = wanted.key;
             let floor = self.floor(io.partition_of[usize::from(key)]);
             let read = ReadFirst {
@@ -621,7 +623,8 @@ impl Node {
             _ => false,
         };
         if done {
-            // A device gives up by itself. The watch relies on the product's reads, which always end.
+            // A device gives up by itself. The watch relies on the product's reads, which always
+            // end.
             let dropped = self
                 .jobs
                 .remove(&id)
@@ -660,7 +663,8 @@ impl Node {
                     .chain([(to, key)]),
             ),
             write::Effect::Remint { above } => self.remint(io, id, key, above),
-            // When this node's view has come as far as the owner's, all writes of older epochs begin again.
+            // When this node's view has come as far as the owner's, all writes of older epochs
+            // begin again.
             write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, key),
             write::Effect::Refresh => {}
             write::Effect::Answer(write::Answer::Ok { acked_by }) => {
@@ -676,7 +680,8 @@ impl Node {
         }
     }
 
-    /// What a device may say it has seen, after its write: what it had seen before and its own write.
+    /// What a device may say it has seen, after its write: what it had seen before and its own
+    /// write.
     fn context_for_writer(&self, id: u64) -> Context {
         let Some(Work::Write {
             core, wanted, dot, ..
@@ -799,7 +804,8 @@ impl Node {
         }
     }
 
-    /// A write that begins again after a sink was made may end after that sink's copy, so it needs an entry that names the sink.
+    /// A write that begins again after a sink was made may end after that sink's copy, so it needs
+    /// an entry that names the sink.
     fn log_for_new_sinks(&mut self, io: &mut Io, id: u64) {
         let Some(Work::Write {
             key,
@@ -834,7 +840,8 @@ impl Node {
         self.submit(io, Record::Barrier, Some(Then::OwnHeld { job: id, round }));
     }
 
-    /// What stands here now of a write's key, with the write in it or what came after it; and notes the floor.
+    /// What stands here now of a write's key, with the write in it or what came after it; and notes
+    /// the floor.
     fn object_again(&mut self, io: &Io, id: u64, key: KeyId) -> Option<Arc<Object>> {
         let floor = self.floor(io.partition_of[usize::from(key)]);
         let job = self.jobs.get_mut(&id)?;

@@ -1,4 +1,5 @@
-//! A node that becomes an owner: it merges its partitions from the old ones; and one that is no owner any more forgets.
+//! A node that becomes an owner: it merges its partitions from the old ones; and one that is no
+//! owner any more forgets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ pub struct Pulling {
 pub type Pulls = BTreeMap<PartitionId, Pulling>;
 
 impl Node {
-    /// Begins to merge the partitions that this node is to own, and gives up those that it is not to own any more.
+    /// Begins to merge the partitions that this node is to own, and gives up those that it is not
+    /// to own any more.
     pub(super) fn pull_slots(&mut self, io: &mut Io, view: &View) {
         let numbers = view.numbers();
         for (partition, assignment) in view.layout.assignments() {
@@ -206,7 +208,8 @@ impl Node {
                 let (differing, same): (Vec<_>, Vec<_>) =
                     digests.iter().partition(|digest| differs(digest));
                 let differing = differing.into_iter().map(|(key, _)| key).collect();
-                // What is the same here may be on its way to the disk still; the partition counts as merged only behind it.
+                // What is the same here may be on its way to the disk still; the partition counts
+                // as merged only behind it.
                 let waits = same.iter().any(|(key, _)| !self.disk.is_durable(*key));
                 if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
                     let then = Then::Compared {

@@ -74,7 +74,8 @@ pub enum Work {
         is_repeat: bool,
         /// The log entry of what was minted last.
         entry: Option<Logged>,
-        /// How many answers of the own journal are still to come. Only the last one covers the entry.
+        /// How many answers of the own journal are still to come. Only the last one covers the
+        /// entry.
         own_syncs: u32,
     },
     /// A read.

@@ -1,12 +1,13 @@
-//! Cuts a node off or slows it down just after it has applied a write, so that its copy arrives after the retry and after later writes. Drawn
-//! faults hardly ever hit that moment.
+//! Cuts a node off or slows it down just after it has applied a write, so that its copy arrives
+//! after the retry and after later writes. Drawn faults hardly ever hit that moment.
 
 use super::Node;
 use crate::faults::Fault;
 use crate::io::{Event, Io};
 
 impl Node {
-    /// A keyed write gets its second copy from the client, after a timeout; any other from the node that has forwarded it.
+    /// A keyed write gets its second copy from the client, after a timeout; any other from the node
+    /// that has forwarded it.
     pub(super) fn strand_the_copy(&self, io: &mut Io, is_keyed: bool) {
         let now = io.queue.now();
         let per_million = if self.clock_ms > 0 { 500_000 } else { 100_000 };

@@ -1,4 +1,5 @@
-//! A node with a change log: it makes entries, sends those of its partitions, saves its progress, and removes what is done.
+//! A node with a change log: it makes entries, sends those of its partitions, saves its progress,
+//! and removes what is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -119,7 +120,8 @@ impl Node {
         (index_key, self.version_of(io, index_key, Blob::default()))
     }
 
-    /// Journals the entry of a version, if its bucket has a sink. The version's own record must follow at once.
+    /// Journals the entry of a version, if its bucket has a sink. The version's own record must
+    /// follow at once.
     pub(super) fn log_change(
         &mut self,
         io: &mut Io,

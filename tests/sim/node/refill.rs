@@ -1,5 +1,5 @@
-//! A node whose disk was wiped: it counts for nothing until it has merged its partitions from the other owners. The product
-//! finds the loss out by asking its peers; here the node knows.
+//! A node whose disk was wiped: it counts for nothing until it has merged its partitions from the
+//! other owners. The product finds the loss out by asking its peers; here the node knows.
 
 use super::Node;
 use crate::control::{Change, View};

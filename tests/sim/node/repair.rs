@@ -1,5 +1,5 @@
-//! Anti-entropy in this world: what the drivers of `node::cluster::repair` do. A node's content is small, so its trees are
-//! made anew whenever they are asked for.
+//! Anti-entropy in this world: what the drivers of `node::cluster::repair` do. A node's content is
+//! small, so its trees are made anew whenever they are asked for.
 
 use std::collections::BTreeMap;
 

@@ -14,7 +14,8 @@ use ringfort_proto::kv::object::{Object, merge};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::mutant::Mutant;
 
-/// Objects in one page of a partition: few, so that a page is something that can fail in the middle.
+/// Objects in one page of a partition: few, so that a page is something that can fail in the
+/// middle.
 const PAGE: usize = 2;
 
 impl Node {
@@ -155,8 +156,8 @@ impl Node {
         }
     }
 
-    /// Merges an object, read elsewhere at a floor, into what is here; `then` follows when the result is durable. False
-    /// where the floor refuses it.
+    /// Merges an object, read elsewhere at a floor, into what is here; `then` follows when the
+    /// result is durable. False where the floor refuses it.
     pub(super) fn merge_for(
         &mut self,
         io: &mut Io,
@@ -247,7 +248,8 @@ impl Node {
         key: KeyId,
         held: Tell,
     ) {
-        // While it became durable this node may have given the partition's new owners all that it had.
+        // While it became durable this node may have given the partition's new owners all that it
+        // had.
         if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)])
             .is_too_late(epoch)
         {
@@ -256,7 +258,8 @@ impl Node {
         self.tell(io, to, job, held);
     }
 
-    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
+    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is
+    /// durable.
     pub(super) fn may_give(&self, io: &Io, partition: PartitionId) -> bool {
         let view = io.log.view(self.view);
         let assignment = Self::assignment(view, partition);

@@ -62,7 +62,8 @@ impl Node {
         operation: Operation,
     ) {
         let deadline_ms = io.now_ms() + BUDGET / 1000;
-        // A write from before a sink has no outbox entry, so a proposal must decide it before the sink's copy.
+        // A write from before a sink has no outbox entry, so a proposal must decide it before the
+        // sink's copy.
         let must_settle =
             matches!(reply, ReplyTo::Copy { .. }) && !Mutant::CopyWithoutSettling.is_on();
         if operation != Operation::Read || must_settle {
@@ -346,7 +347,8 @@ impl Node {
         match (&mut job.work, answer) {
             (Work::Propose { core, .. }, None) => core.handle_timeout(now_ms),
             (Work::Propose { core, key }, Some((from, floor, tell))) => {
-                // An owner that does not serve names no ballot. The patience of the round covers that.
+                // An owner that does not serve names no ballot. The patience of the round covers
+                // that.
                 let Tell::Vote(ballot, input) = tell else {
                     return;
                 };

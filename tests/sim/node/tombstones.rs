@@ -1,4 +1,5 @@
-//! Tombstones that nobody needs, in this world: what the driver of `node::cluster::repair::tombstones` does.
+//! Tombstones that nobody needs, in this world: what the driver of
+//! `node::cluster::repair::tombstones` does.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::{Effect, Purge};
 use ringfort_proto::kv::object::{Memory, Object, Stamp};
 
-/// How long operations are remembered in a world whose tombstones go: longer than any request, and than its messages take.
+/// How long operations are remembered in a world whose tombstones go: longer than any request, and
+/// than its messages take.
 pub const MEMORY_MS: u64 = 3_000;
 /// How often it is looked for tombstones.
 const AGAIN: Us = 1_000_000;
@@ -30,7 +32,8 @@ type Agreed = (NodeId, u64, Vec<bool>);
 pub struct Purges {
     running: BTreeMap<PartitionId, Purge<KeyId>>,
     next_look: Us,
-    /// A floor is on its way to the disk: which, and who waits for it with which answer; none: this node's own purge.
+    /// A floor is on its way to the disk: which, and who waits for it with which answer; none: this
+    /// node's own purge.
     raising: Vec<(PartitionId, u64, Option<Agreed>)>,
     /// Removals on their way to the disk, by whom they were asked for.
     removing: BTreeMap<(NodeId, u64), usize>,
@@ -65,7 +68,8 @@ impl Node {
         purge::may_go(object, self.memory(io), Time::right(self.wall_ms(io)))
     }
 
-    /// Whether this node holds a tombstone that it could do without for a while; for the end of a run.
+    /// Whether this node holds a tombstone that it could do without for a while; for the end of a
+    /// run.
     pub fn could_purge(&self, io: &Io, number: usize) -> bool {
         let memory = self.memory(io);
         let then = Memory {

@@ -1,5 +1,5 @@
-//! The watch on a node: its feeds for the others, and for each bucket a tracker with one client, the caching program of
-//! `docs/guides/watch.md`.
+//! The watch on a node: its feeds for the others, and for each bucket a tracker with one client,
+//! the caching program of `docs/guides/watch.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What a key must hold, from the operations that a site has heard of. It knows no dots, contexts or purges: an operation
-//! replaces those that its site knew when it was made, and nothing else.
+//! What a key must hold, from the operations that a site has heard of. It knows no dots, contexts
+//! or purges: an operation replaces those that its site knew when it was made, and nothing else.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ pub enum Change {
 pub struct History(Vec<(Change, Known)>);
 
 impl History {
-    /// Notes an operation of a site that knows so much. Returns its number, which is also the value that it puts or adds.
+    /// Notes an operation of a site that knows so much. Returns its number, which is also the value
+    /// that it puts or adds.
     pub fn record(&mut self, change: Change, known: &mut Known) -> usize {
         let number = self.0.len();
         let replaces = matches!(change, Change::Put | Change::Delete);

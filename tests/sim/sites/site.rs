@@ -1,4 +1,5 @@
-//! One site: its control state, two machines that each hold every key, and the log of what the other site lacks.
+//! One site: its control state, two machines that each hold every key, and the log of what the
+//! other site lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,8 +162,9 @@ impl Site {
         })
     }
 
-    /// A link brings back a key that this site has deleted and purged. A write before the copy has arrived replaces those old
-    /// values that its own machine wrote, and leaves the others. Both are right, so the model has no answer for it.
+    /// A link brings back a key that this site has deleted and purged. A write before the copy has
+    /// arrived replaces those old values that its own machine wrote, and leaves the others. Both
+    /// are right, so the model has no answer for it.
     pub fn takes_writes(&self, name: Name) -> bool {
         self.state.site_link().is_none() || !self.forgotten.contains(&name)
     }

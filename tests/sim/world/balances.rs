@@ -1,4 +1,5 @@
-//! Devices that pay into and out of a strong field which must not fall below 0, and the check of each balance that they read.
+//! Devices that pay into and out of a strong field which must not fall below 0, and the check of
+//! each balance that they read.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ struct Request {
 #[derive(Debug, Default)]
 pub struct Balances {
     under_way: BTreeMap<usize, Request>,
-    /// All that may have taken effect, with their key, amount, and the time of their acknowledgement.
+    /// All that may have taken effect, with their key, amount, and the time of their
+    /// acknowledgement.
     payments: BTreeMap<OpId, (usize, i64, Option<Us>)>,
     pub refused: u64,
 }
@@ -134,7 +136,8 @@ impl World {
 }
 
 impl Balances {
-    /// A payment that was acknowledged before the read counts exactly once, and any other at most once.
+    /// A payment that was acknowledged before the read counts exactly once, and any other at most
+    /// once.
     fn check(&self, read: &Request, shown: Option<i64>) -> Result<(), Violation> {
         let mut least = 0;
         let mut most = 0;

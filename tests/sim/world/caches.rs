@@ -19,7 +19,8 @@ fn values(object: Option<&Object>) -> Vec<Dot> {
 }
 
 impl World {
-    /// Each key gets its last write while things still go wrong, or a later write would hide a lost event.
+    /// Each key gets its last write while things still go wrong, or a later write would hide a lost
+    /// event.
     pub(super) fn is_left_alone(&self, key: usize) -> bool {
         (self.io.is_watched || self.has_sinks)
             && self.io.queue.now() > ROUGH - (key % KEYS) as Us * 2_000_000

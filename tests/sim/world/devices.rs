@@ -93,7 +93,8 @@ impl World {
         let all = self.last_reads.len();
         let now = self.io.queue.now();
         if self.is_crowded() && !self.calm {
-            // One key of the first bucket, whose writes stay side by side, and one of the second, where the last one wins.
+            // One key of the first bucket, whose writes stay side by side, and one of the second,
+            // where the last one wins.
             return all / 3 - 1..all / 3 + 1;
         }
         if !self.io.tombstones {
@@ -200,7 +201,8 @@ impl World {
         self.ask(client);
     }
 
-    /// A request that was answered comes once more, from a proxy or a device that lost the answer. Nobody waits for it.
+    /// A request that was answered comes once more, from a proxy or a device that lost the answer.
+    /// Nobody waits for it.
     fn repeat_late(&mut self, client: usize, doing: &Doing) {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let wanted = Wanted {

@@ -1,5 +1,6 @@
-//! Rival uploads, deletes, downloads and sweepers of files. Each actor does what a node's file service does, one request
-//! at a time, and may die between any two. Rows are strong keys of bucket 0, and chunks are keys of bucket 1.
+//! Rival uploads, deletes, downloads and sweepers of files. Each actor does what a node's file
+//! service does, one request at a time, and may die between any two. Rows are strong keys of bucket
+//! 0, and chunks are keys of bucket 1.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -142,7 +142,8 @@ impl World {
             return;
         }
         let mut machines: Vec<NodeId> = (0..self.nodes.len()).map(node_of).collect();
-        // Often only a few are left, so that a partition's old and new owners have nobody in common.
+        // Often only a few are left, so that a partition's old and new owners have nobody in
+        // common.
         let left = *self.io.rng.pick(&[1, 3, 3, 3, 4, 5, 6]);
         while machines.len() > left {
             let gone = self.io.rng.below(machines.len() as u64) as usize;
@@ -184,7 +185,8 @@ impl World {
             (r, w)
         };
         if self.io.log.last().buckets[bucket].kind == Kind::Lww && 2 * w <= n {
-            // Two writes may have no owner in common: then the clocks alone decide, and nothing is promised.
+            // Two writes may have no owner in common: then the clocks alone decide, and nothing is
+            // promised.
             return;
         }
         let before = self.io.log.len();

@@ -1,6 +1,6 @@
-//! Rival turns of objects. Each actor drives a [`Turn`] as a node does, one request at a time, and may die between any two.
-//! No actor queues behind another, so all is left to the ETag. Rows are real strong keys. Values go to a set, and
-//! [`jobs`] to a queue.
+//! Rival turns of objects. Each actor drives a [`Turn`] as a node does, one request at a time, and
+//! may die between any two. No actor queues behind another, so all is left to the ETag. Rows are
+//! real strong keys. Values go to a set, and [`jobs`] to a queue.
 
 mod jobs;
 

@@ -1,4 +1,5 @@
-//! Producers and workers of one queue, and the verdict on what they saw. `queue_model` checks each step where it is proposed.
+//! Producers and workers of one queue, and the verdict on what they saw. `queue_model` checks each
+//! step where it is proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ use ringfort_proto::queue::step::{
 use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Window};
 
 const GROUPS: usize = 4;
-/// The jobs of the groups below this one have no TTL and enough tries, so each must be done, in order.
+/// The jobs of the groups below this one have no TTL and enough tries, so each must be done, in
+/// order.
 const MORTAL: usize = 2;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -192,7 +194,8 @@ impl World {
                     1000
                 },
                 backoff_ms: 50,
-                // A world that purges remembers a name for less time than a device needs to repeat it.
+                // A world that purges remembers a name for less time than a device needs to repeat
+                // it.
                 name: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
             10 => Step::Order(

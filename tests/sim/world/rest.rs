@@ -9,8 +9,9 @@ use crate::world::World;
 const QUIET: Us = 10_000_000;
 
 impl World {
-    /// Partitions are at rest, nobody has to be told of anything, and everyone knows the newest control state. Of
-    /// each key all owners hold the same: who missed what was known, or the last read has mended it.
+    /// Partitions are at rest, nobody has to be told of anything, and everyone knows the newest
+    /// control state. Of each key all owners hold the same: who missed what was known, or the last
+    /// read has mended it.
     pub(super) fn is_at_rest(&self) -> Result<(), Violation> {
         let unwell = |text: String| {
             Err(Violation(

@@ -75,8 +75,8 @@ impl World {
         }
     }
 
-    /// A sink gets exactly the chosen versions of strong keys. One from before its time may come as a copy, or not at all
-    /// if a later version has replaced it.
+    /// A sink gets exactly the chosen versions of strong keys. One from before its time may come as
+    /// a copy, or not at all if a later version has replaced it.
     fn check_versions(&self, sink: SinkId, arrived: &[&Entry]) -> Result<(), Violation> {
         let lineage = &self.io.strong.lineage;
         let version_of = |entry: &&Entry| {

@@ -1,4 +1,5 @@
-//! Handoffs that meet stalled journals. Drawn faults bring these moments about in few of thousands of runs.
+//! Handoffs that meet stalled journals. Drawn faults bring these moments about in few of thousands
+//! of runs.
 
 use super::{Plan, Report, World};
 use crate::control::Change;
@@ -9,7 +10,8 @@ use ringfort_proto::mutant::Mutant;
 /// Whose journals stall while all data moves to three other machines.
 #[derive(Debug, Clone, Copy)]
 pub enum Stall {
-    /// Two old owners give their partitions away with writes in their journals, and the third does not know of the plan.
+    /// Two old owners give their partitions away with writes in their journals, and the third does
+    /// not know of the plan.
     OldOwners,
     /// A second plan makes the new owners compare what they have pulled and not yet synced.
     NewOwners,

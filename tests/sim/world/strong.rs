@@ -16,7 +16,8 @@ use ringfort_proto::kv::strong::proposer::End;
 
 /// By then the first machines are a cluster.
 const FORMED: Us = 4_000_000;
-/// How long two keys are in use before it is the turn of others. Meanwhile the deleted ones are purged.
+/// How long two keys are in use before it is the turn of others. Meanwhile the deleted ones are
+/// purged.
 const TURN: Us = 2_500_000;
 
 /// A request under way.
@@ -105,7 +106,8 @@ impl World {
             body: body_of(op),
             ttl_ms: None,
         });
-        // A name is remembered for longer than tombstones are kept here, and a crowd has more than a key remembers.
+        // A name is remembered for longer than tombstones are kept here, and a crowd has more than
+        // a key remembers.
         let name = (rng.chance(300_000) && !self.io.tombstones && !is_crowded).then_some(op);
         let step = Step {
             began: now,
@@ -213,7 +215,8 @@ impl World {
                 steps.push(ended);
             }
             End::Done(Outcome::Refused(_, found)) => {
-                // The writer of a version that lasted only within one proposal may be unknown. That refusal shows nothing.
+                // The writer of a version that lasted only within one proposal may be unknown. That
+                // refusal shows nothing.
                 let expects = found.map_or(Some(None), |dot| {
                     self.io.strong.writers.get(&dot).copied().map(Some)
                 });

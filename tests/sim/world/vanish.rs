@@ -1,7 +1,9 @@
-//! What anti-entropy is for: a node comes back without what it held of a partition, and does not know.
+//! What anti-entropy is for: a node comes back without what it held of a partition, and does not
+//! know.
 //!
-//! Such a node breaks its word, and a cluster notices it by other means. Here only what nothing else needs goes: all other
-//! owners hold the same durably, no partition is in a transition, and none begins before it is back.
+//! Such a node breaks its word, and a cluster notices it by other means. Here only what nothing
+//! else needs goes: all other owners hold the same durably, no partition is in a transition, and
+//! none begins before it is back.
 
 use crate::faults::Fault;
 use crate::io::{Event, host_of, node_of};

@@ -1,5 +1,5 @@
-//! A certificate that an admin uploads. It stays on the machine that took it, so its key is in no control state and in
-//! no backup. `tls_cert` in the machine's file wins.
+//! A certificate that an admin uploads. It stays on the machine that took it, so its key is in no
+//! control state and in no backup. `tls_cert` in the machine's file wins.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -52,8 +52,8 @@ impl Uploads {
         }
     }
 
-    /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the key. The two must
-    /// match and be valid now.
+    /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the
+    /// key. The two must match and be valid now.
     pub async fn put(
         &self,
         caller: &Caller,

@@ -1,7 +1,8 @@
-//! Counts refused requests by code, token and bucket. The table holds only names that the cluster issued and valid
-//! bucket names, and no other text from a request.
+//! Counts refused requests by code, token and bucket. The table holds only names that the cluster
+//! issued and valid bucket names, and no other text from a request.
 //!
-//! A group is one such combination. It "keeps failing" during a long streak of refusals that has not ended yet.
+//! A group is one such combination. It "keeps failing" during a long streak of refusals that has
+//! not ended yet.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -118,8 +119,8 @@ impl RefusalView {
     }
 }
 
-/// Whether a problem code means that the cluster failed, in which case other alarms report the cause. Hitting a limit,
-/// such as `busy`, is not a failure.
+/// Whether a problem code means that the cluster failed, in which case other alarms report the
+/// cause. Hitting a limit, such as `busy`, is not a failure.
 fn is_cluster_failure(code: &str) -> bool {
     const CODES: [&str; 14] = [
         "no_quorum",
@@ -235,7 +236,8 @@ impl Refusals {
         let table = self.table.lock();
         let steady_ms = SteadyTime::now().as_millis();
         let view = |(group, row): (&Group, &Row)| {
-            // Cluster failures have their own alarms, and refusing a blocked device is what the admin intended.
+            // Cluster failures have their own alarms, and refusing a blocked device is what the
+            // admin intended.
             let is_exempt_from_alarm =
                 is_cluster_failure(group.code) || group.code == "device_blocked";
             let keeps_failing = row.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
@@ -305,7 +307,8 @@ impl Refusals {
         }
     }
 
-    /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a label must escape.
+    /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a
+    /// label must escape.
     pub fn render_prometheus(&self) -> String {
         const NAME: &str = "ringfort_refused_total";
         let mut text = format!(

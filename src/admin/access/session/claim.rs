@@ -1,5 +1,5 @@
-//! The claim code creates the first user. Only the owner of the process and readers of its terminal or journal can see
-//! it. It lives in memory and expires once a user exists.
+//! The claim code creates the first user. Only the owner of the process and readers of its terminal
+//! or journal can see it. It lives in memory and expires once a user exists.
 
 use crate::access::Access;
 use ringfort_base::checksum;
@@ -59,7 +59,8 @@ impl Access {
         self.control.state().users.is_empty()
     }
 
-    /// The claim code, in four groups of four. It stays the same until it is used. `None` once a user exists.
+    /// The claim code, in four groups of four. It stays the same until it is used. `None` once a
+    /// user exists.
     pub fn claim_code(&self) -> Result<Option<Redacted<String>>, NodeError> {
         if !self.is_unclaimed() {
             return Ok(None);
@@ -69,7 +70,8 @@ impl Access {
         Ok(Some(claim.get_or_insert(fresh).code.clone()))
     }
 
-    /// Logs the code, for whoever started this process to read in the terminal or the service manager's journal.
+    /// Logs the code, for whoever started this process to read in the terminal or the service
+    /// manager's journal.
     pub fn announce_claim(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {

@@ -27,11 +27,13 @@ const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
 const SIGN_IN_FORGET: Duration = Duration::from_secs(1800);
 /// Limit on throttle records, about 2 MiB. Beyond it the least recently seen is evicted.
 const SIGN_IN_RECORDS_MAX: usize = 20_000;
-/// The audit log gets at most one entry per account and address in this time. The next entry counts the rest.
+/// The audit log gets at most one entry per account and address in this time. The next entry counts
+/// the rest.
 const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
 /// The longest extra delay of such an entry.
 const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Pairs of account and address that get their own entry. The rest share one, so that nobody can flood the audit log.
+/// Pairs of account and address that get their own entry. The rest share one, so that nobody can
+/// flood the audit log.
 const AUDIT_FAILURES_APART_MAX: usize = 8;
 
 /// An attempt that the throttle allowed.
@@ -46,8 +48,8 @@ type Failed = (String, Option<IpAddr>);
 pub struct Guard {
     secret: HmacKey,
     throttle: Throttle,
-    /// Failures not yet in the audit log, by group. Those of groups that did not fit are counted in `others`. Both stay
-    /// until the log has them.
+    /// Failures not yet in the audit log, by group. Those of groups that did not fit are counted in
+    /// `others`. Both stay until the log has them.
     untold: BTreeMap<Failed, u64>,
     others: u64,
     told_ms: u64,
@@ -171,7 +173,8 @@ fn in_words(failed: Option<&Failed>, count: u64) -> (Option<IpAddr>, String) {
     }
 }
 
-/// The throttle's key for an address. An IPv6 /64 counts as one address, because it belongs to one customer (RFC 6177).
+/// The throttle's key for an address. An IPv6 /64 counts as one address, because it belongs to one
+/// customer (RFC 6177).
 fn network(from: Option<IpAddr>) -> [u8; 17] {
     let (kind, bits) = match from.map(|from| from.to_canonical()) {
         None => (0, 0),
@@ -208,7 +211,8 @@ impl Access {
         self.audit_failures().await;
     }
 
-    /// Writes the pending failures to the audit log. If that fails or is cancelled, they are retried in a minute.
+    /// Writes the pending failures to the audit log. If that fails or is cancelled, they are
+    /// retried in a minute.
     pub(crate) async fn audit_failures(&self) {
         let lines = self.guard.lock().tell(self.steady_ms());
         for (failed, count) in lines {

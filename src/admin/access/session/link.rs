@@ -1,5 +1,5 @@
-//! One-time sign-in links. An admin creates one for a user, and whoever opens it first is signed in as that user. Only
-//! their hashes are kept, in memory, so a restart invalidates them.
+//! One-time sign-in links. An admin creates one for a user, and whoever opens it first is signed in
+//! as that user. Only their hashes are kept, in memory, so a restart invalidates them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Single sign-on with OpenID Connect. A sign-in that has begun lives only in the browser's cookie, so strangers fill no
-//! table, and any machine behind a load balancer can finish it.
+//! Single sign-on with OpenID Connect. A sign-in that has begun lives only in the browser's cookie,
+//! so strangers fill no table, and any machine behind a load balancer can finish it.
 
 mod provider;
 pub mod tokens;
@@ -78,7 +78,8 @@ impl Flow {
         state
     }
 
-    /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them (Core, 15.5.2).
+    /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them
+    /// (Core, 15.5.2).
     fn proofs(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -426,7 +427,8 @@ impl SignOn {
         tested
     }
 
-    /// Notices a failure before somebody needs to sign in, and its end. Without a provider it only waits for one.
+    /// Notices a failure before somebody needs to sign in, and its end. Without a provider it only
+    /// waits for one.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         loop {

@@ -1,4 +1,5 @@
-//! The two copies of this program that `ringfort alone` starts: the guard, and the process that becomes the command.
+//! The two copies of this program that `ringfort alone` starts: the guard, and the process that
+//! becomes the command.
 
 use std::io;
 use std::io::{IoSliceMut, IsTerminal};

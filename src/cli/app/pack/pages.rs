@@ -109,7 +109,8 @@ impl Walk {
 /// The extensions of binary files that exist to hold private keys.
 const KEY_STORES: [&str; 4] = ["p12", "pfx", "jks", "p8"];
 
-/// Whether a file is a private key in DER: a sequence that spans the file, and begins with the version 0 or 1.
+/// Whether a file is a private key in DER: a sequence that spans the file, and begins with the
+/// version 0 or 1.
 fn is_der_key(content: &[u8]) -> bool {
     let (length, body) = match content {
         [0x30, 0x82, high, low, body @ ..] => {
@@ -137,8 +138,9 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
     }
 }
 
-/// Recognises the keys of `app keygen`, DER and JWK, and those in PEM, PGP, age and PuTTY anywhere in a file. A library that parses
-/// keys has their markers too, so a marker counts only with a key behind it.
+/// Recognises the keys of `app keygen`, DER and JWK, and those in PEM, PGP, age and PuTTY anywhere
+/// in a file. A library that parses keys has their markers too, so a marker counts only with a key
+/// behind it.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -147,7 +149,8 @@ fn is_private_key(content: &[u8]) -> bool {
         "AGE-SECRET-KEY-PQ-1",
         "Private-Lines:",
     ];
-    /// Between a marker and its key there may be line ends, also escaped ones, or the headers of PEM and PGP.
+    /// Between a marker and its key there may be line ends, also escaped ones, or the headers of
+    /// PEM and PGP.
     const HEADER_CHARS_MAX: usize = 200;
     const KEY_CHARS_MIN: usize = 40;
 
@@ -241,7 +244,8 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
         .collect()
 }
 
-/// Something that works under a development server, and not under the default `Content-Security-Policy`.
+/// Something that works under a development server, and not under the default
+/// `Content-Security-Policy`.
 struct Blocked {
     /// Takes a file's path and text.
     is_in: fn(&str, &str) -> bool,

@@ -1,5 +1,5 @@
-//! An HTTP server that mocks all external servers of the app. It passes each request to the test, which supplies the
-//! response.
+//! An HTTP server that mocks all external servers of the app. It passes each request to the test,
+//! which supplies the response.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -1,4 +1,5 @@
-//! What one test runs against: its node, its mocks and its clock. Responds to the requests of `prelude/testing.js`.
+//! What one test runs against: its node, its mocks and its clock. Responds to the requests of
+//! `prelude/testing.js`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +30,8 @@ use ringfort_proto::due;
 
 const POLL_EVERY: Duration = Duration::from_millis(25);
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 3660 * 86_400;
-/// The largest allowed value of a task's `late` setting, which limits how long after its due time a run may start.
+/// The largest allowed value of a task's `late` setting, which limits how long after its due time a
+/// run may start.
 const TASK_LATENESS_MAX: &str = "400d";
 
 pub(super) struct TestEnvironment {
@@ -62,8 +64,8 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // Let the app's tasks start however late they are. Otherwise the time of day would decide whether a clock jump
-        // runs a nightly task or skips it.
+        // Let the app's tasks start however late they are. Otherwise the time of day would decide
+        // whether a clock jump runs a nightly task or skips it.
         let Tasks { tasks } = node.owner.get("/v1/tasks").await?;
         for TaskView {
             name,
@@ -174,8 +176,8 @@ impl TestEnvironment {
         Ok(cookie)
     }
 
-    /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's total offset in
-    /// milliseconds.
+    /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's
+    /// total offset in milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
         let add = |ahead: u64| {
             ahead

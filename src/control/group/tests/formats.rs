@@ -1,4 +1,5 @@
-//! What is stored and sent, in bytes that are never edited; and what is neither a question nor an answer.
+//! What is stored and sent, in bytes that are never edited; and what is neither a question nor an
+//! answer.
 
 use std::sync::Arc;
 

@@ -288,7 +288,8 @@ async fn a_node_speaks_for_itself_only() {
         assert_eq!(give(command, NodeId(2)).await, refused, "{command:?}");
     }
     assert_eq!(leader.state(), before);
-    // Of itself it may, an admin may through any node, and what is no word of a node may come from anywhere.
+    // Of itself it may, an admin may through any node, and what is no word of a node may come from
+    // anywhere.
     for (command, from) in [
         (&report, me),
         (&announce, me),

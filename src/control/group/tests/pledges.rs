@@ -1,5 +1,5 @@
-//! A voter whose journal went back: it has forgotten votes that it gave and entries that it acked, and leads no more where it
-//! led.
+//! A voter whose journal went back: it has forgotten votes that it gave and entries that it acked,
+//! and leads no more where it led.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ async fn ask(group: &Group, from: u64, ask: Request) -> Response {
     .answer
 }
 
-/// Who led as its journal was copied gives out no number twice, and votes when it has all that it may have acked.
+/// Who led as its journal was copied gives out no number twice, and votes when it has all that it
+/// may have acked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it() {
     let mut cluster = Cluster::of(3).await;

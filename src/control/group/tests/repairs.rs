@@ -45,7 +45,8 @@ async fn a_recovered_group_starts_any_number_of_times() {
     keeps_working(&mut cluster, 1).await;
 }
 
-/// The files are those of release 0.5.0 after the command and one run, without the zeros at the end of a segment.
+/// The files are those of release 0.5.0 after the command and one run, without the zeros at the end
+/// of a segment.
 #[tokio::test]
 async fn what_release_0_5_0_left_after_recover_control_or_the_doctor_opens() {
     for case in ["recovered", "repaired"] {

@@ -1,4 +1,5 @@
-//! Joins the lasting changes, the alarms and the app's errors, so that the report states each cause once.
+//! Joins the lasting changes, the alarms and the app's errors, so that the report states each cause
+//! once.
 
 use serde_json::Value;
 
@@ -17,7 +18,8 @@ const ERROR_COUNT_MIN: u64 = 3;
 const ERROR_AGE_S_MAX: u64 = 120;
 /// Errors come most frequent first, and some quote a time or an address that differs in each.
 const ERRORS_SHOWN_MAX: usize = 5;
-/// The last errors of a server and of its caller are at most this far apart, if one caused the other.
+/// The last errors of a server and of its caller are at most this far apart, if one caused the
+/// other.
 const ENDED_TOGETHER_S: u64 = 10;
 /// The onset of an older cause is known only to five minutes.
 const ONSET_SLACK_MS: u64 = 5 * 60_000;
@@ -36,7 +38,8 @@ struct Cause {
     sources: Vec<Resource>,
 }
 
-/// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that may be intended.
+/// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that
+/// may be intended.
 pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
     let mut leading: Vec<Finding> = Vec::new();
     let mut trends = Vec::new();
@@ -79,8 +82,9 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
     trends
 }
 
-/// Alarms outlast their cause, and a bundle is usually made afterwards. Finds each server whose errors have ended
-/// together with those of an export that calls it, and moves that export's alarms below it.
+/// Alarms outlast their cause, and a bundle is usually made afterwards. Finds each server whose
+/// errors have ended together with those of an export that calls it, and moves that export's alarms
+/// below it.
 fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
     let errors = list(documents, "outcomes", "/errors")
         .iter()
@@ -208,7 +212,8 @@ impl Cause {
         };
         let change = text(value, "/change");
 
-        // Older bundles have no impact. One that only a newer release knows must not pass for harmless.
+        // Older bundles have no impact. One that only a newer release knows must not pass for
+        // harmless.
         let impact = value.get("impact").map_or(Impact::Changed, |it| {
             parse_at(it, "").unwrap_or(Impact::WorkFails)
         });
@@ -366,8 +371,8 @@ impl Cause {
                 .any(|(it, kind)| it == code && covers(kind))
     }
 
-    /// Whether the calls of devices began to fail shortly before their objects raised this alarm. The app's own advice
-    /// cannot know that.
+    /// Whether the calls of devices began to fail shortly before their objects raised this alarm.
+    /// The app's own advice cannot know that.
     fn may_silence_objects(&self, alarm: &Finding) -> bool {
         // One stray device must not take the lead from an alarm about others.
         let is_shut_out = ["unauthorized", "device_blocked"].contains(&self.series.result.as_str())
@@ -462,15 +467,16 @@ fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
     )
 }
 
-/// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.
+/// Describes the key that gets most of the sampled requests to the change's bucket, if there is
+/// such a key.
 fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
     let keys = list(documents, "requests", "/busiest")
         .iter()
         .filter(|it| it.get("bucket") == change.get("object"));
     let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
 
-    // Requests are counted per key regardless of their result. The busiest key therefore explains conflicts or a rise
-    // in load, but not misses.
+    // Requests are counted per key regardless of their result. The busiest key therefore explains
+    // conflicts or a rise in load, but not misses.
     let result = text(change, "/result");
     let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
         || (result == "ok" && text(change, "/change") == "rose");

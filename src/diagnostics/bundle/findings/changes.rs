@@ -1,5 +1,5 @@
-//! The findings of a bundle's report that do not come from alarms: changed columns, buckets that a sink has lost,
-//! what is staged or paused, and the latest changes to data and settings.
+//! The findings of a bundle's report that do not come from alarms: changed columns, buckets that a
+//! sink has lost, what is staged or paused, and the latest changes to data and settings.
 
 use serde_json::Value;
 
@@ -29,8 +29,8 @@ fn timeline_changes(documents: &Documents) -> Vec<Change> {
         .collect()
 }
 
-/// For an alarm about how the cluster is used, adds the changes that may explain it, and advice that support staff can
-/// pass on to the site.
+/// For an alarm about how the cluster is used, adds the changes that may explain it, and advice
+/// that support staff can pass on to the site.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     if Code::named(&text(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
@@ -65,7 +65,8 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     };
     let mut changes = timeline_changes(documents);
 
-    // Only the alarm about a rollback is the whole cluster's. It names both versions, and the rollback is not its cause.
+    // Only the alarm about a rollback is the whole cluster's. It names both versions, and the
+    // rollback is not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -106,7 +107,8 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     }
 }
 
-/// When a request like the refused ones has last succeeded: of the same caller, and in the same bucket if they name one.
+/// When a request like the refused ones has last succeeded: of the same caller, and in the same
+/// bucket if they name one.
 fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
     let names_bucket = refused.iter().any(|it| it.kind == ResourceKind::Bucket);
     let is_alike = |series: &Series| {
@@ -140,7 +142,8 @@ fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<Stri
     ))
 }
 
-/// The app raises its own alarms, so one that comes right after a new version may be that version's fault.
+/// The app raises its own alarms, so one that comes right after a new version may be that version's
+/// fault.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
@@ -170,7 +173,8 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
     }
 }
 
-/// Reports the latest import of each bucket that changed its columns. Such an import breaks readers without any error.
+/// Reports the latest import of each bucket that changed its columns. Such an import breaks readers
+/// without any error.
 pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
@@ -193,8 +197,8 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     changes.take(PAST_EVENTS_MAX).collect()
 }
 
-/// Reports each bucket that was taken from its last sink and is still written. Its receiver then misses changes, although
-/// nothing fails.
+/// Reports each bucket that was taken from its last sink and is still written. Its receiver then
+/// misses changes, although nothing fails.
 pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
     let sinks = list(documents, "sinks", "/sinks");
     let is_carried = |bucket: &str| {

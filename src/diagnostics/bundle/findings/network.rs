@@ -1,5 +1,5 @@
-//! Combines the machines' views of each other to find why a machine does not respond, and which machine the bad links
-//! have in common.
+//! Combines the machines' views of each other to find why a machine does not respond, and which
+//! machine the bad links have in common.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use ringfort_base::limits::LATE_PERCENT;
 /// At this CPU load or more, a machine responds to pings late.
 const BUSY_PERCENT: u64 = 90;
 
-/// A link with this many late pings is bad. A single pause of a process delays at most four before the connection is
-/// closed.
+/// A link with this many late pings is bad. A single pause of a process delays at most four before
+/// the connection is closed.
 const PINGS_LATE_MIN: usize = 5;
 
 /// What one machine sees of another.
@@ -56,8 +56,8 @@ fn machine(documents: &Documents, node: u64) -> Option<&Value> {
         .find(|machine| number(machine, "/node") == Some(node))
 }
 
-/// Explains a `member_vanished` alarm. Returns `None` for other alarms, and if the other machines' observations
-/// disagree.
+/// Explains a `member_vanished` alarm. Returns `None` for other alarms, and if the other machines'
+/// observations disagree.
 pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
     if text(alarm, "/code") != "member_vanished" {
         return None;
@@ -266,8 +266,8 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
     })
 }
 
-/// Explains why all bad links involve `node`. A process that is starved of CPU also responds late, so the delay of its
-/// own timers decides between overload and a bad network.
+/// Explains why all bad links involve `node`. A process that is starved of CPU also responds late,
+/// so the delay of its own timers decides between overload and a bad network.
 fn blame_common_machine(
     documents: &Documents,
     node: u64,

@@ -1,4 +1,5 @@
-//! The report's tables of outcomes, resources and features. A feature that is not in use has no rows, and so no section.
+//! The report's tables of outcomes, resources and features. A feature that is not in use has no
+//! rows, and so no section.
 
 use serde_json::Value;
 
@@ -135,7 +136,8 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
 const VERSIONS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// Features that have no definition beyond their bucket: an id, a title, and words of their activities.
+/// Features that have no definition beyond their bucket: an id, a title, and words of their
+/// activities.
 const BY_OUTCOMES: [(&str, &str, &[&str]); 5] = [
     (
         "presence",

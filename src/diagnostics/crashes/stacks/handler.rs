@@ -1,5 +1,6 @@
-//! The worker's signal handlers. A signal may arrive inside the allocator or with any lock held, so they only make
-//! system calls. The kernel copies the stack, so a corrupt stack pointer cannot cause a second fault.
+//! The worker's signal handlers. A signal may arrive inside the allocator or with any lock held, so
+//! they only make system calls. The kernel copies the stack, so a corrupt stack pointer cannot
+//! cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"
@@ -50,14 +51,16 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
         previous,
     });
 
-    // The standard library gives each thread an alternate stack. It has room for one signal, so block the others.
+    // The standard library gives each thread an alternate stack. It has room for one signal, so
+    // block the others.
     action.sa_sigaction = handle_signal as *const () as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
     // SAFETY: the set is valid for writes.
     check(unsafe { libc::sigfillset(&raw mut action.sa_mask) })?;
 
     for signal in FATAL_SIGNALS.into_iter().chain([SNAPSHOT_SIGNAL]) {
-        // SAFETY: the handler is async-signal-safe, and has the signature that `SA_SIGINFO` requires.
+        // SAFETY: the handler is async-signal-safe, and has the signature that `SA_SIGINFO`
+        // requires.
         check(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) })?;
     }
     Ok(())
@@ -80,8 +83,8 @@ fn check(result: c_int) -> io::Result<()> {
 extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     let Some(state) = STATE.get() else { return };
 
-    // SAFETY: the kernel passes valid pointers, and sets `si_pid` if a process sent the signal. Every function called
-    // here is async-signal-safe.
+    // SAFETY: the kernel passes valid pointers, and sets `si_pid` if a process sent the signal.
+    // Every function called here is async-signal-safe.
     unsafe {
         let errno = *libc::__errno_location();
         let is_fault = (*info).si_code > 0;
@@ -95,8 +98,9 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
         if signal != SNAPSHOT_SIGNAL {
             write_snapshot(state, &header);
 
-            // After the return a fault repeats under its earlier action. So the exit status, the core dump and the
-            // standard library's message about a stack overflow are the same as without this handler.
+            // After the return a fault repeats under its earlier action. So the exit status, the
+            // core dump and the standard library's message about a stack overflow are the same as
+            // without this handler.
             for (signal, previous) in FATAL_SIGNALS.iter().zip(&state.previous) {
                 libc::sigaction(*signal, previous, ptr::null_mut());
             }
@@ -127,7 +131,8 @@ fn write_snapshot(state: &State, header: &Header) {
         }
     };
 
-    // After an overflow the first pages are unreadable. A later unreadable page is the end of the stack.
+    // After an overflow the first pages are unreadable. A later unreadable page is the end of the
+    // stack.
     let start = stack_start(header.registers.sp);
     let mut has_copied = false;
     for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {

@@ -12,7 +12,8 @@ use super::{
 };
 use ringfort_base::memory;
 
-/// Runs the current test again in a child, which calls `fault`. Returns the signal that ended the child.
+/// Runs the current test again in a child, which calls `fault`. Returns the signal that ended the
+/// child.
 fn crash_child(fault: fn()) -> (i32, Backtrace) {
     if std::env::var_os(STACK_BUFFER).is_some() {
         install_handlers().unwrap();

@@ -1,5 +1,6 @@
-//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol table. All of a node's
-//! processes run the same static binary at a fixed address, so addresses need no translation.
+//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol
+//! table. All of a node's processes run the same static binary at a fixed address, so addresses
+//! need no translation.
 
 use std::fs::File;
 use std::io;
@@ -71,7 +72,8 @@ impl<'a> Unwinder<'a> {
             ..ExplicitModuleSectionInfo::default()
         };
 
-        // The module starts at 0, so that a call through a null pointer counts as a leaf and keeps its caller.
+        // The module starts at 0, so that a call through a null pointer counts as a leaf and keeps
+        // its caller.
         let mut tables = UnwinderNative::new();
         tables.add_module(Module::new(String::new(), 0..text.end, 0, sections));
 
@@ -99,7 +101,8 @@ impl<'a> Unwinder<'a> {
             self.tables
                 .iter_frames(registers.pc, native(registers), &mut cache, &mut read);
 
-        // An error means that the snapshot ends here or is corrupt. The frames before it are still valid.
+        // An error means that the snapshot ends here or is corrupt. The frames before it are still
+        // valid.
         let frames = std::iter::from_fn(|| frames.next().ok().flatten()).take(FRAMES_MAX);
         // Never print an unknown address: on a corrupt stack it may be customer data.
         frames
@@ -142,7 +145,8 @@ fn native(registers: Registers) -> UnwindRegsNative {
 
 #[cfg(target_arch = "aarch64")]
 fn native(registers: Registers) -> UnwindRegsNative {
-    // The C library may sign return addresses in their upper bits. All of the binary lies below 4 GiB.
+    // The C library may sign return addresses in their upper bits. All of the binary lies below 4
+    // GiB.
     let mask = framehop::aarch64::PtrAuthMask::from_max_known_address(u32::MAX.into());
     UnwindRegsNative::new_with_ptr_auth_mask(mask, registers.lr, registers.sp, registers.fp)
 }

@@ -26,7 +26,8 @@ pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
     file.write_all(&sealed)
 }
 
-/// Returns `None` at the end of the file. After the inner error, the next page may still be readable.
+/// Returns `None` at the end of the file. After the inner error, the next page may still be
+/// readable.
 pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result<Page>>> {
     if file.fill_buf()?.is_empty() {
         return Ok(None);

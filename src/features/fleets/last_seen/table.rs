@@ -1,4 +1,5 @@
-//! One node's table of the last request of each device, and the sample from which the cluster's devices are counted.
+//! One node's table of the last request of each device, and the sample from which the cluster's
+//! devices are counted.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,8 +11,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub const DEVICES_MAX: usize = 2_000_000;
 /// A device counts as active for this long after a request.
 pub const ACTIVE_S: u32 = 15 * 60;
-/// A device is forgotten after this many days on which the node ran without hearing from it. Counting days of uptime
-/// keeps a wrong clock from emptying the table.
+/// A device is forgotten after this many days on which the node ran without hearing from it.
+/// Counting days of uptime keeps a wrong clock from emptying the table.
 const IDLE_DAYS_MAX: u8 = 180;
 /// Counts are exact up to this many devices. Beyond that their standard error is 3 %.
 const SAMPLE_SIZE: usize = 1024;
@@ -52,13 +53,13 @@ pub(super) struct Table {
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
     sample: Sample,
-    /// The devices of the current and the previous period of [`ACTIVE_S`], by period. A few active devices among a million
-    /// would not show in `sample`.
+    /// The devices of the current and the previous period of [`ACTIVE_S`], by period. A few active
+    /// devices among a million would not show in `sample`.
     recent: BTreeMap<u32, Sample>,
 }
 
-/// All devices whose hash is at most `limit` (a theta sketch). Every node samples the same devices, so one that uses
-/// several nodes counts once.
+/// All devices whose hash is at most `limit` (a theta sketch). Every node samples the same devices,
+/// so one that uses several nodes counts once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Sample {
     limit: u64,
@@ -70,7 +71,8 @@ pub fn is_active(at_s: u32, now_s: u32) -> bool {
     is_within(ACTIVE_S, at_s, now_s)
 }
 
-/// Whether a request at `at_s` is at most `period_s` old. One far in the future was stamped by a wrong clock.
+/// Whether a request at `at_s` is at most `period_s` old. One far in the future was stamped by a
+/// wrong clock.
 pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_S)).contains(&at_s)
 }

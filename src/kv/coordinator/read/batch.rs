@@ -1,5 +1,6 @@
-//! Drives the reads that begin at the same moment as one batch: one task, one timer, and one message to each owner for all
-//! digests. Each read keeps its own quorum core. A read joins only a message that has not left, so no answer predates it.
+//! Drives the reads that begin at the same moment as one batch: one task, one timer, and one
+//! message to each owner for all digests. Each read keeps its own quorum core. A read joins only a
+//! message that has not left, so no answer predates it.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -25,7 +26,8 @@ type Answers = SmallVec<(usize, OwnerAnswer), 1>;
 
 struct Batch {
     kv: Keys,
-    /// `None` once a read has ended, so that a slow one does not keep the values of the others in memory.
+    /// `None` once a read has ended, so that a slow one does not keep the values of the others in
+    /// memory.
     reads: Vec<Option<Box<Run>>>,
     waits: FuturesUnordered<Waiting<Answers>>,
     unsent: Vec<Message>,

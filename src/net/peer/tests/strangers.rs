@@ -1,4 +1,5 @@
-//! Tests invalid bytes and callers. Each is disconnected and counted, and the node keeps serving its peers.
+//! Tests invalid bytes and callers. Each is disconnected and counted, and the node keeps serving
+//! its peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,7 +169,8 @@ async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
     );
 }
 
-/// Two nodes that know each other and a third certificate, of a member that only the first one knows.
+/// Two nodes that know each other and a third certificate, of a member that only the first one
+/// knows.
 async fn visited() -> (Node, Node, Authority, PeerIdentity) {
     let authority = Authority::new();
     let one = Node::start(&authority.node(1));

@@ -1,4 +1,5 @@
-//! The typed part of an audit entry. Code branches only on this record; the entry's text is only displayed.
+//! The typed part of an audit entry. Code branches only on this record; the entry's text is only
+//! displayed.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,7 +8,8 @@ use crate::control::update::preview::Preview;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
-/// What was done. Stored: variants are appended, never reordered, and a new one needs a new format level.
+/// What was done. Stored: variants are appended, never reordered, and a new one needs a new format
+/// level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(
@@ -79,7 +81,8 @@ pub enum AuditAction {
     Recover,
 }
 
-/// A value that the cluster keeps nowhere but in its audit log. Stored: variants are appended, never reordered.
+/// A value that the cluster keeps nowhere but in its audit log. Stored: variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
     Release(Box<Preview>),
@@ -90,7 +93,8 @@ pub enum Detail {
     },
     /// The hash of an edited key.
     Key(u64),
-    /// A release that came as the hub's offer of the file with this SHA-256, or with zeros from the vendor's list.
+    /// A release that came as the hub's offer of the file with this SHA-256, or with zeros from the
+    /// vendor's list.
     OfferedRelease {
         preview: Box<Preview>,
         sha256: [u8; 32],

@@ -1,11 +1,13 @@
-//! Estimates from the pace of anti-entropy when differing owners will agree. The estimate is for display only.
+//! Estimates from the pace of anti-entropy when differing owners will agree. The estimate is for
+//! display only.
 //!
 //! ```text
 //! found ─ search ─ pause before the recheck ─ fetch and send ─ no writes ─ next round of roots: equal
 //! ```
 //!
-//! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer if its
-//! comparison failed (a lost response, a full disk), and the next round then starts another.
+//! Each step assumes that the whole partition moves, so the estimate errs on the long side. A
+//! repair takes longer if its comparison failed (a lost response, a full disk), and the next round
+//! then starts another.
 
 use crate::cluster::exchange::LOOK_AGAIN_MS;
 use ringfort_base::limits::{
@@ -28,8 +30,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the time until roots are
-    /// next exchanged.
+    /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the
+    /// time until roots are next exchanged.
     pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
         let takes = self.takes_ms();
         let since = now_ms.saturating_sub(self.since_ms);

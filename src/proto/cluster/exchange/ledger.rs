@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::{Ended, Mode, Root, asks};
 use ringfort_base::id::{NodeId, PartitionId};
 
-/// The interval between comparisons of a partition under constant writes. Its roots come from different moments, so
-/// they differ even if nothing is wrong.
+/// The interval between comparisons of a partition under constant writes. Its roots come from
+/// different moments, so they differ even if nothing is wrong.
 pub const BUSY_ROOT_MS: u64 = 10_000;
 /// While the roots never match, one comparison in so many is [`Mode::Thorough`].
 pub const THOROUGH_EVERY: u32 = 64;
@@ -99,7 +99,8 @@ impl Ledger {
         }
     }
 
-    /// Records the end of a comparison that has read so many pages. `ended` is `None` if it was aborted.
+    /// Records the end of a comparison that has read so many pages. `ended` is `None` if it was
+    /// aborted.
     pub fn ended(
         &mut self,
         other: NodeId,
@@ -141,7 +142,8 @@ impl Ledger {
             .map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
-    /// The pairs that have differed for at least this long while both owners took part in comparisons.
+    /// The pairs that have differed for at least this long while both owners took part in
+    /// comparisons.
     pub fn differing_for(&self, ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
         let lasting = self.pairs.iter().filter(|(_, copy)| {
             now_ms < copy.roots_ms + UNCOMPARED_AFTER_MS

@@ -16,7 +16,8 @@ pub(super) struct Timers {
 
 impl Timers {
     pub(super) fn add(&mut self, due_ms: u64, timer: Timer<Id>) {
-        // Among timers that are due together, `foca` needs a probe's second stage before the next probe.
+        // Among timers that are due together, `foca` needs a probe's second stage before the next
+        // probe.
         let rank = match timer {
             Timer::SendIndirectProbe { .. } => 0,
             Timer::ProbeRandomMember(_) => 1,

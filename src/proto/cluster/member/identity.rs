@@ -16,7 +16,8 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// Addresses a node that has not been heard yet. Any of its runs accepts messages for this identity.
+    /// Addresses a node that has not been heard yet. Any of its runs accepts messages for this
+    /// identity.
     pub(super) fn unheard(node: NodeId) -> Self {
         Self {
             node,

@@ -85,7 +85,8 @@ pub struct Digests {
     pub oldest_s: Option<u64>,
     /// Owned partitions that it has not scanned since their last write.
     pub unsettled: u32,
-    /// Estimated seconds until nothing differs. `None` if nothing differs, or one of those owners is down.
+    /// Estimated seconds until nothing differs. `None` if nothing differs, or one of those owners
+    /// is down.
     pub heals_s: Option<u64>,
 }
 

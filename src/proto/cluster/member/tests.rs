@@ -575,7 +575,8 @@ fn nobody_stays_suspected_for_ever_who_is_heard() {
             .iter()
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
-        // Up to a moment after the first of them is called dead: the protocol forgets the time of the other.
+        // Up to a moment after the first of them is called dead: the protocol forgets the time of
+        // the other.
         let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(cut_ms);
         world.cut.clear();

@@ -1,5 +1,5 @@
-//! The view of a peer says whether it is alive, since when and why. It also says whether the peer is reachable and
-//! whether it serves.
+//! The view of a peer says whether it is alive, since when and why. It also says whether the peer
+//! is reachable and whether it serves.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::cluster::member::message::{Goodbye, News, Record};
 use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
 
-/// How long a node that is marked down but has sent a message since counts as heard. It announces itself less and less
-/// often to peers that it does not hear.
+/// How long a node that is marked down but has sent a message since counts as heard. It announces
+/// itself less and less often to peers that it does not hear.
 const HEARD_STILL: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart is not marked down. A start replays the journal first.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,8 @@ pub struct PeerState {
     pub link: Link,
     /// Its last report, which includes whether it serves.
     pub news: Option<News>,
-    /// When that report arrived, on the observer's steady clock. A repeated report does not update it.
+    /// When that report arrived, on the observer's steady clock. A repeated report does not update
+    /// it.
     pub said_ms: Option<u64>,
     /// `foca` counts it as a member that is not down.
     active: bool,
@@ -136,7 +137,8 @@ impl PeerState {
             && now_ms.saturating_sub(self.since_ms) < millis(UNHEARD_DOUBT)
     }
 
-    /// Whether its own messages still arrive. A machine that is gone has sent none since it was suspected.
+    /// Whether its own messages still arrive. A machine that is gone has sent none since it was
+    /// suspected.
     pub fn is_heard(&self, now_ms: u64) -> bool {
         let Some(said_ms) = self.said_ms else {
             return false;

@@ -1,16 +1,20 @@
-//! Schedules the purges of one partition. A sweep walks the due rows of one lane once, page by page, so keys that must stay
-//! do not block those behind them. Each purge costs every member three syncs, so a busy lane lets its batches grow.
+//! Schedules the purges of one partition. A sweep walks the due rows of one lane once, page by
+//! page, so keys that must stay do not block those behind them. Each purge costs every member three
+//! syncs, so a busy lane lets its batches grow.
 
 use super::Due;
 use crate::kv::key::IndexKey;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// Expiry times are rounded up to slots of this length. That batches purges, and spares a key that is renewed often new rows.
+/// Expiry times are rounded up to slots of this length. That batches purges, and spares a key that
+/// is renewed often new rows.
 const SLOT_SECONDS: u64 = 600;
-/// The pause between two sweeps is half the time for which the lane has been busy, within these bounds.
+/// The pause between two sweeps is half the time for which the lane has been busy, within these
+/// bounds.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Rows that stay are read again by each sweep, so many of them extend the pause. All partitions then read 2,560 a second.
+/// Rows that stay are read again by each sweep, so many of them extend the pause. All partitions
+/// then read 2,560 a second.
 const PAUSE_MS_PER_KEPT_ROW: u64 = 100;
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
 /// A lane that has nothing due for so long is no longer busy.
@@ -111,7 +115,8 @@ impl Sweep {
         now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)
     }
 
-    /// Where the next page begins. Report its outcome with [`Self::page_done`] or [`Self::page_failed`].
+    /// Where the next page begins. Report its outcome with [`Self::page_done`] or
+    /// [`Self::page_failed`].
     pub fn begin_page(&mut self, now_ms: u64) -> DueRow {
         if self.cursor.is_none() && now_ms >= self.not_before_ms + IDLE_MS {
             self.busy_since_ms = None;

@@ -1,13 +1,15 @@
-//! The claim computes new preference lists from the candidates and the previous lists. Its goals, by priority:
+//! The claim computes new preference lists from the candidates and the previous lists. Its goals,
+//! by priority:
 //! - The owners of a partition are in distinct zones, as far as zones exist.
 //! - Each node gets partitions in proportion to its weight.
 //! - As little data as possible moves.
 //!
-//! It fills the first three positions together, because they hold nearly all data, and then each further position. It
-//! uses only integers in a fixed order, so all nodes compute the same lists.
+//! It fills the first three positions together, because they hold nearly all data, and then each
+//! further position. It uses only integers in a fixed order, so all nodes compute the same lists.
 //!
-//! Source: Garage computes its layout as a flow of least cost (Auvolat et al., `doc/optimal_layout_report`);
-//! riak_core's claim v4 keeps locations apart. Ours fixes how many partitions a node gets before it chooses them.
+//! Source: Garage computes its layout as a flow of least cost (Auvolat et al.,
+//! `doc/optimal_layout_report`); riak_core's claim v4 keeps locations apart. Ours fixes how many
+//! partitions a node gets before it chooses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,17 +25,18 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// List positions that are claimed together. Most buckets keep three replicas, so reordering these moves no data.
+/// List positions that are claimed together. Most buckets keep three replicas, so reordering these
+/// moves no data.
 const FIRST: usize = 3;
 
 /// The cost of giving a node a partition that it did not have.
 const MOVED: u64 = 1;
-/// The cost of a position beyond a node's share. It exceeds all moves together, of which there are fewer than 2^10.
-/// Zones need no cost, because their limits are hard.
+/// The cost of a position beyond a node's share. It exceeds all moves together, of which there are
+/// fewer than 2^10. Zones need no cost, because their limits are hard.
 const UNFAIR: u64 = 1 << 20;
 
-/// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to nine. `before` holds
-/// the previous lists in partition order; missing ones count as empty.
+/// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to
+/// nine. `before` holds the previous lists in partition order; missing ones count as empty.
 pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<Vec<NodeId>> {
     let nodes: Vec<(NodeId, &Candidate)> = nodes
         .iter()
@@ -123,7 +126,8 @@ impl Claim {
         self.place(&empty, len, &self.shares.of(len), cost)
     }
 
-    /// Orders each set so that every position is shared out by weight, and the first two are in distinct zones.
+    /// Orders each set so that every position is shared out by weight, and the first two are in
+    /// distinct zones.
     fn in_order(&self, sets: &Lists) -> Lists {
         let nodes = self.shares.members.len();
         let mut held = vec![0; nodes];
@@ -183,7 +187,8 @@ impl Claim {
             let vertex = flow.vertex();
             let wanted = flow.edge(source, vertex, len - list.len(), 0);
             let zones = self.shares.room(len, list);
-            // Each partition starts at another zone and node, or all would choose the same combination.
+            // Each partition starts at another zone and node, or all would choose the same
+            // combination.
             for (zone, room) in rotated(&zones, assignment) {
                 let inner = flow.vertex();
                 let enters = flow.edge(vertex, inner, *room, 0);

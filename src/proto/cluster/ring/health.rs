@@ -1,5 +1,5 @@
-//! The health of a partition says whether all, enough or too few of its owners are up. It uses the numbers of
-//! `survives`, and labels and counts the partitions for display.
+//! The health of a partition says whether all, enough or too few of its owners are up. It uses the
+//! numbers of `survives`, and labels and counts the partitions for display.
 
 use std::collections::BTreeSet;
 

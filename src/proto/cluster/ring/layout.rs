@@ -1,6 +1,6 @@
-//! The layout lists the owners of each partition, those that count for quorums, and the next owners. This file has the
-//! types and the queries that requests need. `transition` changes a layout, and `sources` says what a new owner must
-//! merge.
+//! The layout lists the owners of each partition, those that count for quorums, and the next
+//! owners. This file has the types and the queries that requests need. `transition` changes a
+//! layout, and `sources` says what a new owner must merge.
 //!
 //! Invariants:
 //! - A list names each node once, and `synced` is a sorted subset of it.
@@ -62,9 +62,11 @@ pub struct List {
     pub since: u64,
     /// Distinct, at most nine.
     pub owners: Vec<NodeId>,
-    /// The owners that hold everything acked before this list was introduced, sorted. Only they count in reads.
+    /// The owners that hold everything acked before this list was introduced, sorted. Only they
+    /// count in reads.
     pub synced: Vec<NodeId>,
-    /// Lost nodes were struck from the list (`--accept-loss`). Every quorum then needs all remaining owners.
+    /// Lost nodes were struck from the list (`--accept-loss`). Every quorum then needs all
+    /// remaining owners.
     pub struck: bool,
 }
 
@@ -125,8 +127,8 @@ impl List {
 
     pub(super) fn rule(&self, numbers: BucketNumbers) -> Rule<'_> {
         if self.struck {
-            // A node that has not learned of the strike may use the old quorums. A quorum of all owners intersects
-            // them.
+            // A node that has not learned of the strike may use the old quorums. A quorum of all
+            // owners intersects them.
             let all = self.owners.len();
             return Rule {
                 owners: &self.owners,
@@ -204,13 +206,14 @@ impl List {
 }
 
 impl Assignment {
-    /// The quorums that a write needs: one, or two in a transition. An owner in both lists counts in both.
+    /// The quorums that a write needs: one, or two in a transition. An owner in both lists counts
+    /// in both.
     pub fn writes(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
         self.lists().map(move |list| list.writers(numbers))
     }
 
-    /// The quorums that settle a value, so that no later read misses it even if it was never acked. A read returns only
-    /// settled values. Each list needs the smaller of R and W.
+    /// The quorums that settle a value, so that no later read misses it even if it was never acked.
+    /// A read returns only settled values. Each list needs the smaller of R and W.
     pub fn settles(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
         self.lists().map(move |list| list.settlers(numbers))
     }
@@ -246,8 +249,8 @@ impl Assignment {
             .chain(next.iter().copied().filter(move |node| !now.contains(node)))
     }
 
-    /// Whether the node stores the bucket's part of the partition, in either list. Only such a node mints, and only in
-    /// the current epoch.
+    /// Whether the node stores the bucket's part of the partition, in either list. Only such a node
+    /// mints, and only in the current epoch.
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         self.lists()
             .any(|list| list.rule(numbers).owners.contains(&node))
@@ -258,14 +261,14 @@ impl Assignment {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether a write from this epoch that has only just become durable must not be acked. Meanwhile this node may
-    /// have handed the partition to its new owners, without that write.
+    /// Whether a write from this epoch that has only just become durable must not be acked.
+    /// Meanwhile this node may have handed the partition to its new owners, without that write.
     pub fn is_too_late(&self, epoch: u64) -> bool {
         self.is_over(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
-    /// Whether a node that has durably adopted this version may be a handoff source: it is synced, and refuses all
-    /// earlier epochs.
+    /// Whether a node that has durably adopted this version may be a handoff source: it is synced,
+    /// and refuses all earlier epochs.
     pub fn may_give(&self, node: NodeId, adopted: u64) -> bool {
         adopted >= self.epoch && self.now.is_synced(node)
     }
@@ -351,7 +354,8 @@ impl Layout {
         !self.assignments().any(|(_, assignment)| alone(assignment))
     }
 
-    /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned anything.
+    /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned
+    /// anything.
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
             && !self
@@ -374,11 +378,11 @@ impl Layout {
             .all(|(_, assignment)| assignment.next.is_none())
     }
 
-    /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no transition could need it
-    /// as a source, and all owners are synced.
+    /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no
+    /// transition could need it as a source, and all owners are synced.
     ///
-    /// This is per bucket, because a list is longer than most buckets' `n`. In a small cluster every node is in every
-    /// list.
+    /// This is per bucket, because a list is longer than most buckets' `n`. In a small cluster
+    /// every node is in every list.
     pub fn may_forget(&self, node: NodeId, partition: PartitionId, numbers: BucketNumbers) -> bool {
         let assignment = self.assignment(partition);
         let owners = assignment.now.rule(numbers).owners;

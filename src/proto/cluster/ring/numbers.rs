@@ -1,4 +1,5 @@
-//! Computes the effective N, R and W of a bucket, also on a list shorter than N and while the numbers change.
+//! Computes the effective N, R and W of a bucket, also on a list shorter than N and while the
+//! numbers change.
 
 use std::collections::BTreeSet;
 
@@ -32,8 +33,8 @@ impl From<&Definition> for Numbers {
 }
 
 impl Numbers {
-    /// The numbers on a list of this length. On a list shorter than `n`, all nodes are owners, and `r` and `w` are
-    /// their majority.
+    /// The numbers on a list of this length. On a list shorter than `n`, all nodes are owners, and
+    /// `r` and `w` are their majority.
     #[must_use]
     pub fn effective(self, owners: usize) -> Self {
         match u8::try_from(owners) {
@@ -87,7 +88,8 @@ impl BucketNumbers {
     }
 }
 
-/// The distinct combinations, of which even a thousand buckets have few. Without buckets, the default.
+/// The distinct combinations, of which even a thousand buckets have few. Without buckets, the
+/// default.
 pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
     let distinct: BTreeSet<_> = numbers.iter().copied().collect();
     if distinct.is_empty() {

@@ -1,4 +1,5 @@
-//! [`PerPartition`] holds one value for each of the 256 partitions. Decoding rejects any other count.
+//! [`PerPartition`] holds one value for each of the 256 partitions. Decoding rejects any other
+//! count.
 
 use serde::{Deserialize, Serialize};
 

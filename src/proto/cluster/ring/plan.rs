@@ -49,8 +49,8 @@ pub struct Held {
 }
 
 impl Plan {
-    /// Transitions in progress count as done, so that they are not restarted. If no candidate has a weight, the lists
-    /// are empty and every layout rejects the plan.
+    /// Transitions in progress count as done, so that they are not restarted. If no candidate has a
+    /// weight, the lists are empty and every layout rejects the plan.
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
         let before: Vec<_> = layout
             .assignments()

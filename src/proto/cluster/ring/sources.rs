@@ -9,8 +9,8 @@ use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was listed here at the time, and only for the same two lists. An owner that was
-/// merged for a future list may have become synced in it only later.
+/// A merge counts only if its source was listed here at the time, and only for the same two lists.
+/// An owner that was merged for a future list may have become synced in it only later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
     /// The list to become synced in.
@@ -52,12 +52,13 @@ impl Sources {
 }
 
 impl Assignment {
-    /// What this node must merge for each list in which it is not synced, the current list first. The node itself
-    /// counts as merged once it has adopted the epoch.
+    /// What this node must merge for each list in which it is not synced, the current list first.
+    /// The node itself counts as merged once it has adopted the epoch.
     ///
-    /// For the current list one synced owner is enough: it has everything acked before the list, and later acked writes
-    /// are on W of its owners. The next list needs N-W+1 owners of the current one: each acked write is on W of them,
-    /// and each of those took it before it adopted the transition.
+    /// For the current list one synced owner is enough: it has everything acked before the list,
+    /// and later acked writes are on W of its owners. The next list needs N-W+1 owners of the
+    /// current one: each acked write is on W of them, and each of those took it before it adopted
+    /// the transition.
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
         let missing = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
         self.lists()
@@ -66,10 +67,11 @@ impl Assignment {
             .collect()
     }
 
-    /// What a node that lost acked data must merge before it serves again: N-W+1 *other* owners, after the layout has
-    /// marked it [`lost`](crate::cluster::ring::layout::Layout::lost). Unlike for a new owner, one is not enough,
-    /// because a write may have been only on this node and W-1 others. With fewer others it merges all of them: a write
-    /// that one owner acked alone can be lost with that owner.
+    /// What a node that lost acked data must merge before it serves again: N-W+1 *other* owners,
+    /// after the layout has marked it [`lost`](crate::cluster::ring::layout::Layout::lost). Unlike
+    /// for a new owner, one is not enough, because a write may have been only on this node and W-1
+    /// others. With fewer others it merges all of them: a write that one owner acked alone can be
+    /// lost with that owner.
     pub fn refill(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let numbers = distinct(numbers);
         let concerned = numbers
@@ -98,8 +100,9 @@ impl Assignment {
         self.sources_with(list, needs.collect())
     }
 
-    /// What is left to merge if [`refill`](Self::refill) can never end, because its sources are removed or need a refill
-    /// themselves. `None` if it can end. These copies may lack acked writes, so an operator must accept that loss.
+    /// What is left to merge if [`refill`](Self::refill) can never end, because its sources are
+    /// removed or need a refill themselves. `None` if it can end. These copies may lack acked
+    /// writes, so an operator must accept that loss.
     pub fn partial_refill(
         &self,
         node: NodeId,
@@ -139,8 +142,8 @@ impl Assignment {
         })
     }
 
-    /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that the node can drop
-    /// its own copy first without loss.
+    /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that
+    /// the node can drop its own copy first without loss.
     pub fn is_elsewhere(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         let rule = self.now.rule(numbers);
         rule.owners
@@ -150,8 +153,9 @@ impl Assignment {
             >= rule.merge
     }
 
-    /// Whether a source sends a bucket's data to a node: the node owns the bucket in either list, and the source owns
-    /// it in the current one. To own any other bucket the node needs another transition, and merges again then.
+    /// Whether a source sends a bucket's data to a node: the node owns the bucket in either list,
+    /// and the source owns it in the current one. To own any other bucket the node needs another
+    /// transition, and merges again then.
     pub fn gives(&self, source: NodeId, to: NodeId, numbers: BucketNumbers) -> bool {
         self.now.rule(numbers).owners.contains(&source) && self.is_owner(to, numbers)
     }
@@ -168,8 +172,8 @@ impl Assignment {
             .iter()
             .copied()
             .filter(|&numbers| list.rule(numbers).owners.contains(&node));
-        // A list becomes current only when each bucket can be read from it. So a bucket that has no other owner there is
-        // younger than the list, and nobody could ever be its source.
+        // A list becomes current only when each bucket can be read from it. So a bucket that has no
+        // other owner there is younger than the list, and nobody could ever be its source.
         let concerned = concerned.filter(|&numbers| joins || list.rule(numbers).owners.len() > 1);
         let needs = concerned.map(|numbers| {
             self.need(

@@ -1,5 +1,5 @@
-//! Computes how many machines or zones can fail at once while all reads and writes still succeed. It uses the layout
-//! and the set of live nodes. It covers data only, not the voters.
+//! Computes how many machines or zones can fail at once while all reads and writes still succeed.
+//! It uses the layout and the set of live nodes. It covers data only, not the voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// The failures that the cluster survives. Buckets with R+W <= N are counted separately, because they guarantee less.
+/// The failures that the cluster survives. Buckets with R+W <= N are counted separately, because
+/// they guarantee less.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survives {
     /// For buckets with R+W > N, or for the default definition if there is no bucket.

@@ -1,5 +1,6 @@
-//! A transition changes the owners of a partition. A plan starts it, and reports from nodes advance it. It is forced
-//! when too few owners remain. The code is deterministic, and only commands of the control state call it.
+//! A transition changes the owners of a partition. A plan starts it, and reports from nodes advance
+//! it. It is forced when too few owners remain. The code is deterministic, and only commands of the
+//! control state call it.
 
 use std::collections::BTreeSet;
 
@@ -40,9 +41,9 @@ pub enum Refused {
 }
 
 impl Layout {
-    /// Starts a plan. A partition gets a transition only if its rule changes for some bucket. A next list that is not
-    /// read yet is replaced, and a partition that keeps its owners returns to rest. An error leaves the layout
-    /// unchanged.
+    /// Starts a plan. A partition gets a transition only if its rule changes for some bucket. A
+    /// next list that is not read yet is replaced, and a partition that keeps its owners returns to
+    /// rest. An error leaves the layout unchanged.
     pub fn commit(&mut self, plan: Plan, numbers: &[BucketNumbers]) -> Result<(), Refused> {
         self.check(&plan)?;
         let numbers = distinct(numbers);
@@ -90,8 +91,8 @@ impl Layout {
         }
     }
 
-    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's rule changes, the change
-    /// is complete at once. An error leaves the layout unchanged.
+    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's rule
+    /// changes, the change is complete at once. An error leaves the layout unchanged.
     pub fn change_numbers(
         &mut self,
         bucket: BucketNumbers,
@@ -130,11 +131,11 @@ impl Layout {
         Ok(changing)
     }
 
-    /// Takes a node's report: the version that it has adopted, and the lists (by partition and [`since`](List::since))
-    /// in which it is synced. Returns whether a phase advanced.
+    /// Takes a node's report: the version that it has adopted, and the lists (by partition and
+    /// [`since`](List::since)) in which it is synced. Returns whether a phase advanced.
     ///
-    /// A report on a partition whose epoch the node has not adopted is ignored, because the node may have lost the data
-    /// since. The node repeats it after adopting the epoch.
+    /// A report on a partition whose epoch the node has not adopted is ignored, because the node
+    /// may have lost the data since. The node repeats it after adopting the epoch.
     pub fn report(
         &mut self,
         node: NodeId,
@@ -160,8 +161,8 @@ impl Layout {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
-    /// Advances every phase whose conditions are met, and returns whether any did. Call it after removing a bucket,
-    /// which may have blocked a phase.
+    /// Advances every phase whose conditions are met, and returns whether any did. Call it after
+    /// removing a bucket, which may have blocked a phase.
     pub fn advance(&mut self, numbers: &[BucketNumbers]) -> bool {
         let numbers = distinct(numbers);
         let version = self.version + 1;
@@ -194,9 +195,9 @@ impl Layout {
             .retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
     }
 
-    /// Marks a node that has or may have lost acked data. It does not count until it has merged what
-    /// [`refill`](Assignment::refill) requires and reported that. The epochs of its partitions rise, so that its
-    /// earlier ack cannot count towards a write that its sources get only later.
+    /// Marks a node that has or may have lost acked data. It does not count until it has merged
+    /// what [`refill`](Assignment::refill) requires and reported that. The epochs of its partitions
+    /// rise, so that its earlier ack cannot count towards a write that its sources get only later.
     pub fn lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted.remove(&node);
@@ -208,7 +209,8 @@ impl Layout {
         }
     }
 
-    /// Makes every write that is under way end by the rules that it knew, or begin again with the newest control state.
+    /// Makes every write that is under way end by the rules that it knew, or begin again with the
+    /// newest control state.
     pub fn raise_epochs(&mut self) {
         self.version += 1;
         for (_, assignment) in self.assignments.iter_mut() {
@@ -216,8 +218,8 @@ impl Layout {
         }
     }
 
-    /// Abandons a history whose end is unknown, by jumping above all its versions and epochs. Nodes of the two
-    /// histories then reject each other's requests.
+    /// Abandons a history whose end is unknown, by jumping above all its versions and epochs. Nodes
+    /// of the two histories then reject each other's requests.
     pub fn outrun(&mut self, by: u64) {
         self.version = self.version.saturating_add(by);
         self.planned = self.version;
@@ -226,10 +228,10 @@ impl Layout {
         }
     }
 
-    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. In a partition that would
-    /// be stuck, they are struck from the current list, and the next list merges all remaining owners. If none of the
-    /// current list remains, the owners of the next list replace it. Returns these partitions, which may have lost
-    /// acked writes.
+    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. In a
+    /// partition that would be stuck, they are struck from the current list, and the next list
+    /// merges all remaining owners. If none of the current list remains, the owners of the next
+    /// list replace it. Returns these partitions, which may have lost acked writes.
     ///
     /// A partition whose owners in both lists are all gone needs another plan first.
     pub fn force(
@@ -348,7 +350,8 @@ impl Assignment {
         }
     }
 
-    /// Whether the partition cannot proceed without the nodes in `gone`, which must be unsynced already.
+    /// Whether the partition cannot proceed without the nodes in `gone`, which must be unsynced
+    /// already.
     fn is_stuck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         match &self.next {
             None => !numbers.iter().all(|&numbers| self.now.has_synced(numbers)),
@@ -375,13 +378,15 @@ impl Assignment {
             },
         };
         if next.is_read_in_vain(gone, numbers) {
-            // Acked writes are on W owners of the current list too, so reads can return to it until another plan comes.
+            // Acked writes are on W owners of the current list too, so reads can return to it until
+            // another plan comes.
             next.reads = None;
         }
         if !self.now.can_be_merged(gone, numbers) {
             let mut left = self.now.struck(gone, numbers);
             if left.owners.is_empty() {
-                // Writes acked since the transition began are on some next owners, so each must merge all of them.
+                // Writes acked since the transition began are on some next owners, so each must
+                // merge all of them.
                 left = List {
                     since: version,
                     ..next.list.struck(gone, numbers)
@@ -400,8 +405,8 @@ impl Assignment {
 }
 
 impl Assignment {
-    /// When all owners of both lists are gone, stops reads from the next list so that another plan can replace it.
-    /// Returns whether reads used it.
+    /// When all owners of both lists are gone, stops reads from the next list so that another plan
+    /// can replace it. Returns whether reads used it.
     fn make_room(&mut self, version: u64) -> bool {
         let asked = self
             .next
@@ -425,8 +430,9 @@ impl Next {
 }
 
 impl List {
-    /// Whether the list can take these owners without a transition: every bucket keeps the same owners and quorum
-    /// sizes. That must hold under both the old and the new numbers, so that no change of numbers is left half done.
+    /// Whether the list can take these owners without a transition: every bucket keeps the same
+    /// owners and quorum sizes. That must hold under both the old and the new numbers, so that no
+    /// change of numbers is left half done.
     fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
         let is_same = |since| {
             let wanted = Self::new(since, owners.to_vec());
@@ -437,8 +443,8 @@ impl List {
         !self.struck && is_same(self.since) && is_same(version)
     }
 
-    /// Changes the order and the tail, which no bucket uses yet. The tail counts as synced, because any bucket that
-    /// uses it will be created later.
+    /// Changes the order and the tail, which no bucket uses yet. The tail counts as synced, because
+    /// any bucket that uses it will be created later.
     fn reorder(&mut self, owners: Vec<NodeId>, numbers: &[BucketNumbers]) {
         self.owners = owners;
         let counted = self.counted(numbers);
@@ -486,7 +492,8 @@ impl List {
         answering < rule.least_read
     }
 
-    /// Whether the remaining owners together hold every acked write, and one is synced, so that it can sync the others.
+    /// Whether the remaining owners together hold every acked write, and one is synced, so that it
+    /// can sync the others.
     fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         numbers.iter().all(|&numbers| {
             let rule = self.rule(numbers);
@@ -506,8 +513,8 @@ impl List {
             .any(|node| self.is_synced(*node))
     }
 
-    /// The list without the nodes in `gone`. If no remaining owner is synced, all count as synced, for lack of a better
-    /// source.
+    /// The list without the nodes in `gone`. If no remaining owner is synced, all count as synced,
+    /// for lack of a better source.
     fn struck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
         let counted = self.owners.iter().copied().take(self.counted(numbers));
         let owners: Vec<_> = counted.filter(|node| !gone.contains(node)).collect();

@@ -27,8 +27,8 @@ pub struct Outcome {
     pub after: Survives,
 }
 
-/// Applies the change to the layout as it will be after all transitions. `None` if no owner would remain, or the node
-/// is not in the layout.
+/// Applies the change to the layout as it will be after all transitions. `None` if no owner would
+/// remain, or the node is not in the layout.
 pub fn attempt(
     layout: &Layout,
     live: &BTreeSet<NodeId>,

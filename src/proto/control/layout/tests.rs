@@ -1,4 +1,5 @@
-//! Plans follow members; every sequence of commands leaves a state that holds together and is the same from a snapshot.
+//! Plans follow members; every sequence of commands leaves a state that holds together and is the
+//! same from a snapshot.
 
 use std::collections::BTreeSet;
 
@@ -619,7 +620,8 @@ fn a_cluster_goes_back_to_no_earlier_generation() {
 
 #[test]
 fn the_lists_that_a_log_leads_to_are_the_same_for_ever() {
-    // Golden: a node of a later release applies the same commands, and must come to the same owners.
+    // Golden: a node of a later release applies the same commands, and must come to the same
+    // owners.
     let mut state = begun();
     for _ in 0..6 {
         join(&mut state);

@@ -176,7 +176,8 @@ fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of
         admit(&mut state, elsewhere),
         Ok(Applied::AdmittedBefore(NodeId(2)))
     );
-    // The second machine lets the cluster of one grow only with a third one; with it both have come.
+    // The second machine lets the cluster of one grow only with a third one; with it both have
+    // come.
     invite(&mut state, 3, 0).unwrap();
     assert_eq!(
         admit(

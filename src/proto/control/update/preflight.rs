@@ -1,5 +1,5 @@
-//! What a cluster needs before it is updated to this release. The older release shows a refusal as the reason why the
-//! update has stopped, so each names its remedy in one line.
+//! What a cluster needs before it is updated to this release. The older release shows a refusal as
+//! the reason why the update has stopped, so each names its remedy in one line.
 
 use crate::control::State;
 use crate::control::format::Level;

@@ -1,6 +1,7 @@
-//! A preview is a release that an admin has verified but not yet rolled out. It is stored in the record of an audit
-//! entry, because no command fits: `UpdateCommand::Offer` would replace the last rollout and so prevent its rollback,
-//! and a new command cannot be used while a rollback to an older release is possible.
+//! A preview is a release that an admin has verified but not yet rolled out. It is stored in the
+//! record of an audit entry, because no command fits: `UpdateCommand::Offer` would replace the last
+//! rollout and so prevent its rollback, and a new command cannot be used while a rollback to an
+//! older release is possible.
 
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +65,8 @@ impl Preview {
 }
 
 impl State {
-    /// The verified release that awaits its rollout, the release that it would replace, and when it was verified.
+    /// The verified release that awaits its rollout, the release that it would replace, and when it
+    /// was verified.
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
         let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) =
             self.open_check()?
@@ -92,7 +94,8 @@ impl State {
         ))
     }
 
-    /// The last check of a release and its time, unless an admin has since cancelled it or begun an update.
+    /// The last check of a release and its time, unless an admin has since cancelled it or begun an
+    /// update.
     fn open_check(&self) -> Option<(&Detail, u64)> {
         let actions = [
             AuditAction::CheckRelease,

@@ -1,4 +1,5 @@
-//! Machines that each look at the state alone: what comes out for the cluster, whoever stops wherever.
+//! Machines that each look at the state alone: what comes out for the cluster, whoever stops
+//! wherever.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! The `Ringfort-Context` token carries the causal context from a client's read to its write. It is opaque and
-//! authenticated. A forged context could claim writes that never happened, and later writes that it covers would be
-//! dropped silently.
+//! The `Ringfort-Context` token carries the causal context from a client's read to its write. It is
+//! opaque and authenticated. A forged context could claim writes that never happened, and later
+//! writes that it covers would be dropped silently.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
@@ -14,7 +14,8 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// Room for some hundreds of actors. Each start of a node that writes the key adds one, and nothing removes any.
+/// Room for some hundreds of actors. Each start of a node that writes the key adds one, and nothing
+/// removes any.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 /// Other thousands separators: spaces, including no-break ones, and the Swiss apostrophe.
 const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
-/// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that is not a number or
-/// is ambiguous, such as `1,234`.
+/// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that
+/// is not a number or is ambiguous, such as `1,234`.
 pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
     let text = text.trim();
     if !text.contains(',') {

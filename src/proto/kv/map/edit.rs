@@ -21,7 +21,8 @@ const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The context of the client's read. Later values and elements stay. With `None` the write replaces everything.
+    /// The context of the client's read. Later values and elements stay. With `None` the write
+    /// replaces everything.
     pub(super) seen: Option<&'w Context>,
     /// Set if its adds are noted: see [`super::retries`].
     pub(super) request: Option<u64>,
@@ -56,7 +57,8 @@ impl Field {
             .collect();
         for item in gone {
             if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
-                // No other owner has seen a total of this very write, and the write may begin another.
+                // No other owner has seen a total of this very write, and the write may begin
+                // another.
                 if first == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot || !matches!(other.part, Part::Added { .. })
@@ -87,7 +89,8 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes what the write has seen. A context cannot express part of a total, so totals are always removed.
+    /// Removes what the write has seen. A context cannot express part of a total, so totals are
+    /// always removed.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.run().is_some() || write.has_seen(item.dot)
@@ -95,8 +98,8 @@ impl Field {
         self.clear_children(write);
     }
 
-    /// Checks the field's shape, and removes the items of concurrent writes with another shape, which would reappear
-    /// later.
+    /// Checks the field's shape, and removes the items of concurrent writes with another shape,
+    /// which would reappear later.
     fn demand(&mut self, shape: Shape, fault: Fault, write: &Write<'_>) -> Result<(), Fault> {
         if !self.allows(shape) {
             return Err(fault);
@@ -114,7 +117,8 @@ impl Field {
         Ok(())
     }
 
-    /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins over this one.
+    /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins
+    /// over this one.
     fn keep(&mut self, empty: &str, write: &Write<'_>) {
         if !self.is_there() {
             self.push(Item {
@@ -283,7 +287,8 @@ impl Field {
             .for_each(|part| self.push(write.item(part)));
     }
 
-    /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has continued the total.
+    /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has
+    /// continued the total.
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
         self.visit(&mut |item| {
@@ -319,7 +324,8 @@ impl Field {
             .map(|(stamp, _)| stamp)
     }
 
-    /// Lists the latest stamp and the name length of each removed field. Returns the latest stamp under this field.
+    /// Lists the latest stamp and the name length of each removed field. Returns the latest stamp
+    /// under this field.
     fn list_removed_names(&self, names: &mut Vec<(Stamp, usize)>) -> Stamp {
         let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
         for (name, child) in &self.children {

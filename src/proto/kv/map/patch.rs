@@ -1,4 +1,5 @@
-//! A patch, read from Ringfort's operations or from a JSON merge patch (RFC 7396), and why one may not fit a record.
+//! A patch, read from Ringfort's operations or from a JSON merge patch (RFC 7396), and why one may
+//! not fit a record.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -170,8 +171,8 @@ fn changes(words: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
 }
 
 impl Patch {
-    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/` is a JSON pointer.
-    /// The error names the field.
+    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/`
+    /// is a JSON pointer. The error names the field.
     pub fn of_operations(body: &[u8]) -> Result<Self, String> {
         let json = read_object(body)?;
         let mut patch = Self::default();
@@ -203,7 +204,8 @@ impl Patch {
         }
     }
 
-    /// Whether it has `least` or `most`. The response then reveals something about the stored number.
+    /// Whether it has `least` or `most`. The response then reveals something about the stored
+    /// number.
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()

@@ -1,10 +1,12 @@
 //! The fields of a record, their merge, and the JSON that they show.
 //!
-//! A field is a list of items, each with the dot of the write that made it. An item never changes; a write removes some and
-//! adds others. A merge keeps an item unless one side has seen its dot and no longer holds it. So a write wins over a
-//! concurrent removal, and a removal leaves nothing behind (Almeida, Shoker and Baquero 2018, the dot store).
+//! A field is a list of items, each with the dot of the write that made it. An item never changes;
+//! a write removes some and adds others. A merge keeps an item unless one side has seen its dot and
+//! no longer holds it. So a write wins over a concurrent removal, and a removal leaves nothing
+//! behind (Almeida, Shoker and Baquero 2018, the dot store).
 //!
-//! A counter is a whole number plus totals, and a set is a list plus elements. So plain JSON is a complete export.
+//! A counter is a whole number plus totals, and a set is a list plus elements. So plain JSON is a
+//! complete export.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +24,8 @@ use crate::mutant::Mutant;
 /// Stored: variants are appended, never reordered. All texts are JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Part {
-    /// The value of a `set`. The latest one is the field's base. An object is `{}` here, and has its fields as
-    /// children.
+    /// The value of a `set`. The latest one is the field's base. An object is `{}` here, and has
+    /// its fields as children.
     Value(String),
     Element(String),
     /// This element has left the list that the write `of` set.
@@ -42,8 +44,8 @@ pub(super) enum Part {
         last: u64,
         sum: i128,
     },
-    /// This write added `amount` to the total that began with write number `first`, for a request that may be retried.
-    /// Needs format level 4.
+    /// This write added `amount` to the total that began with write number `first`, for a request
+    /// that may be retried. Needs format level 4.
     Added {
         request: u64,
         first: u64,
@@ -128,12 +130,14 @@ impl Field {
             .max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
-    /// Whether it has a shape. A patch removes fields in the order of their names, so the search begins at the end.
+    /// Whether it has a shape. A patch removes fields in the order of their names, so the search
+    /// begins at the end.
     pub(super) fn is_there(&self) -> bool {
         self.latest_item().is_some() || self.children.values().rev().any(Self::is_there)
     }
 
-    /// Whether the field has this shape or none. Each edit checks all its parents, so the check of a map avoids a walk.
+    /// Whether the field has this shape or none. Each edit checks all its parents, so the check of
+    /// a map avoids a walk.
     pub(super) fn allows(&self, shape: Shape) -> bool {
         let is_map_at_most = self.latest_item().is_none_or(|(.., own)| own == Shape::Map);
         shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|there| there == shape)
@@ -270,8 +274,8 @@ impl Field {
         self.children.values().for_each(|child| child.visit(visit));
     }
 
-    /// The runs of `all` for the actors of this field's values and elements. Totals are left out, because a counter has
-    /// totals of many old actors.
+    /// The runs of `all` for the actors of this field's values and elements. Totals are left out,
+    /// because a counter has totals of many old actors.
     pub(super) fn context_within(&self, all: &Context) -> Context {
         let mut context = Context::new();
         self.visit(&mut |item| {
@@ -337,7 +341,8 @@ impl Field {
     }
 }
 
-/// Stores the tree as a list of (depth, name, items), so that no bytes can make a reader recurse without a bound.
+/// Stores the tree as a list of (depth, name, items), so that no bytes can make a reader recurse
+/// without a bound.
 pub(super) mod flat {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

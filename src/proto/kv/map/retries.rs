@@ -1,10 +1,11 @@
 //! Counts a retried write once, although two owners have applied it.
 //!
-//! A retry finds the first try in the record's operations, unless that try has reached no quorum. Both then exist as
-//! copies with different dots, until a merge brings them together:
-//! - A total hides its adds, so each add with an idempotency key leaves a note, [`Part::Added`]. Of the notes of one
-//!   request only one counts. Such notes stay as long as their totals do.
-//! - A value or an element is the same in both copies. A side that has removed one copy's has removed the other's too.
+//! A retry finds the first try in the record's operations, unless that try has reached no quorum.
+//! Both then exist as copies with different dots, until a merge brings them together:
+//! - A total hides its adds, so each add with an idempotency key leaves a note, [`Part::Added`]. Of
+//!   the notes of one request only one counts. Such notes stay as long as their totals do.
+//! - A value or an element is the same in both copies. A side that has removed one copy's has
+//!   removed the other's too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,9 @@ pub(super) fn request(op: OpId, digest: u64) -> u64 {
     checksum::sha256_u64(&[&op.0.to_le_bytes(), &digest.to_le_bytes()])
 }
 
-/// The `answer` of a keyed operation, which a record has no other use for. It tells the operations of format level 4 from
-/// those that a peer of 0.5.0 may merge too, and whose copies must therefore stay apart.
+/// The `answer` of a keyed operation, which a record has no other use for. It tells the operations
+/// of format level 4 from those that a peer of 0.5.0 may merge too, and whose copies must therefore
+/// stay apart.
 pub(super) fn mark(is_noted: bool) -> Context {
     let mut mark = Context::new();
     if is_noted {
@@ -37,8 +39,8 @@ pub(super) fn mark(is_noted: bool) -> Context {
     mark
 }
 
-/// The pairs of dots that are copies of one request, in both orders. After its key is forgotten, the same request is a
-/// new one.
+/// The pairs of dots that are copies of one request, in both orders. After its key is forgotten,
+/// the same request is a new one.
 pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
     let window = (time::millis(KEYED_OP_TTL) - STAMP_ERROR_MS) << 16;
     let mut by_request = BTreeMap::<_, Vec<&SeenOp>>::new();
@@ -71,7 +73,8 @@ pub(super) struct Side<'s> {
 }
 
 impl Side<'_> {
-    /// Whether this side has seen an item of the other side, or a copy of it, and lacks it in `held`, its own field.
+    /// Whether this side has seen an item of the other side, or a copy of it, and lacks it in
+    /// `held`, its own field.
     pub(super) fn has_removed(self, item: &Item, held: &[Item]) -> bool {
         if Mutant::MergeRevivesAnItem.is_on() || held.binary_search(item).is_ok() {
             return false;
@@ -130,7 +133,8 @@ impl Field {
             .then_some(amount)
     }
 
-    /// What the totals have in excess. A removal that has seen one copy of an add has removed the add.
+    /// What the totals have in excess. A removal that has seen one copy of an add has removed the
+    /// add.
     pub(super) fn counted_twice(&self) -> i128 {
         let mut excess = 0;
         for notes in self
@@ -152,7 +156,8 @@ impl Field {
         excess
     }
 
-    /// Tells a new request from an earlier one with the same key and body, whose notes are still here.
+    /// Tells a new request from an earlier one with the same key and body, whose notes are still
+    /// here.
     pub(super) fn unused_request(&self, mut request: u64) -> u64 {
         while self
             .items
@@ -164,7 +169,8 @@ impl Field {
         request
     }
 
-    /// Drops the notes that no second copy can need any more. `ops` are the operations that the record remembers.
+    /// Drops the notes that no second copy can need any more. `ops` are the operations that the
+    /// record remembers.
     pub(super) fn forget_adds(&mut self, ops: &[SeenOp], policy: KeyedAdds) {
         let mut notes: Vec<(Stamp, Dot)> = Vec::new();
         self.visit(&mut |item| notes.extend(request_of(item).map(|_| (item.stamp, item.dot))));
@@ -182,7 +188,8 @@ impl Field {
         self.retain_adds(&stays, true);
     }
 
-    /// Keeps the notes for which `stays` holds. With `keeps_sums`, it also keeps those that correct a sum.
+    /// Keeps the notes for which `stays` holds. With `keeps_sums`, it also keeps those that correct
+    /// a sum.
     pub(super) fn retain_adds(&mut self, stays: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
         let corrects = |notes: &[&Item]| {
             keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some())

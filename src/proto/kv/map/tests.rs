@@ -127,7 +127,8 @@ impl Owner {
     }
 }
 
-/// What two owners show after each has changed the same record on its own. The second is the later one.
+/// What two owners show after each has changed the same record on its own. The second is the later
+/// one.
 fn after_a_split(start: Value, one: Action, other: Action) -> Value {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
@@ -607,7 +608,8 @@ let all = merge(&a, &merge(&b, &c));
         prop_assert!(a.context == all.context || rank(&a) < rank(&all));
     }
 
-    /// After any history, also one of clashing types, an owner's next write does what it would do to the JSON that it shows.
+    /// After any history, also one of clashing types, an owner's next write does what it would do
+    /// to the JSON that it shows.
     #[test]
     fn a_write_acts_on_what_the_record_shows(steps in steps(), more in steps()) {
         let [mut a, b, c] = play(steps);

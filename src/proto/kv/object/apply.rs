@@ -18,7 +18,8 @@ use ringfort_base::{checksum, time};
 /// Concurrent values of one key. A write beyond this gets 409, and the client must merge.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused instead.
+/// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused
+/// instead.
 const RETRY_WINDOW_MS: u64 = 30_000;
 
 /// Only `Applied` changes anything.
@@ -149,8 +150,9 @@ fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
     }
 }
 
-/// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local winner may have
-/// replaced the write already, but the write is still in flight, so it may be ordered later.
+/// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local
+/// winner may have replaced the write already, but the write is still in flight, so it may be
+/// ordered later.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -184,9 +186,9 @@ pub fn remint(
     )
 }
 
-/// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been acked long ago, so
-/// the higher stamp may be a later write. A repeated forward is seconds old, and counts as unanswered while its value
-/// is still stored here.
+/// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been
+/// acked long ago, so the higher stamp may be a later write. A repeated forward is seconds old, and
+/// counts as unanswered while its value is still stored here.
 pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
     !update.keyed && old.has(minted)
 }
@@ -244,9 +246,9 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
         && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
-/// The old siblings that stay: those that the writer has not read under any of their dots. None stay in an `lww`
-/// bucket, which has one version. Expired values stay like tombstones; the context covers them
-/// anyway.
+/// The old siblings that stay: those that the writer has not read under any of their dots. None
+/// stay in an `lww` bucket, which has one version. Expired values stay like tombstones; the context
+/// covers them anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
@@ -290,8 +292,9 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
     }
 }
 
-/// The context to return to the writer. It is the object's whole context if no unread sibling remains. Otherwise it
-/// covers the runs that the writer had read, its own write, and the remaining siblings that it had read.
+/// The context to return to the writer. It is the object's whole context if no unread sibling
+/// remains. Otherwise it covers the runs that the writer had read, its own write, and the remaining
+/// siblings that it had read.
 fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot) -> Context {
     let seen = |sibling: &&Sibling| sibling.dot == dot || read.covers(sibling.dot);
     if siblings.iter().all(|sibling| seen(&sibling)) {
@@ -331,7 +334,8 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
                 .any(|other| other.id == seen.id)
     };
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
-    // Under heavy load the oldest random ids are dropped. They only guard against forwards of the last seconds.
+    // Under heavy load the oldest random ids are dropped. They only guard against forwards of the
+    // last seconds.
     keep_latest(
         &mut ops,
         is_random,

@@ -1,5 +1,6 @@
-//! Stores a value's `Content-Encoding` after its content type, separated by a line feed, which no type contains. A
-//! value without a coding stores only its type, and a node that does not know codings preserves them.
+//! Stores a value's `Content-Encoding` after its content type, separated by a line feed, which no
+//! type contains. A value without a coding stores only its type, and a node that does not know
+//! codings preserves them.
 
 /// Enough for several coding names.
 const CONTENT_ENCODING_BYTES_MAX: usize = 64;
@@ -27,7 +28,8 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
 
 /// Returns the content type and the coding, which may be empty.
 pub fn split(stored: &str) -> (&str, &str) {
-    // Each read calls this several times, and `split_once` takes longer to set up than this search takes.
+    // Each read calls this several times, and `split_once` takes longer to set up than this search
+    // takes.
     let end = stored
         .bytes()
         .position(|byte| byte == b'\n')

@@ -1,10 +1,10 @@
-//! Merges two replicas' copies of one key. The merge is commutative, associative and idempotent, so the order and
-//! repetition of messages do not matter.
+//! Merges two replicas' copies of one key. The merge is commutative, associative and idempotent, so
+//! the order and repetition of messages do not matter.
 //!
-//! A value stays if the other side holds it too or has not seen it. If the other side has seen it and does not hold it,
-//! a writer that read it has replaced it. A forward that was tried twice can apply one operation under several dots.
-//! Seeing one of these dots counts as seeing the operation, and of several live copies the one with the lowest dot
-//! stays.
+//! A value stays if the other side holds it too or has not seen it. If the other side has seen it
+//! and does not hold it, a writer that read it has replaced it. A forward that was tried twice can
+//! apply one operation under several dots. Seeing one of these dots counts as seeing the operation,
+//! and of several live copies the one with the lowest dot stays.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
@@ -15,12 +15,15 @@ use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::RANDOM_OPS_MAX;
 
-/// Idempotency keys that one object remembers: the retry window of a device that writes twice a second.
+/// Idempotency keys that one object remembers: the retry window of a device that writes twice a
+/// second.
 pub(super) const KEYED_OPS_MAX: usize = 64;
-/// A merge keeps some more, because two coordinators may each have accepted writes that the other had not seen.
+/// A merge keeps some more, because two coordinators may each have accepted writes that the other
+/// had not seen.
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
-/// The result may exceed the limit on siblings of a write, because a merge never drops a concurrent value.
+/// The result may exceed the limit on siblings of a write, because a merge never drops a concurrent
+/// value.
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();
@@ -70,13 +73,15 @@ fn concurrent(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
     siblings
 }
 
-/// Whether this side applied the operation with these dots, and a writer that had seen it replaced it.
+/// Whether this side applied the operation with these dots, and a writer that had seen it replaced
+/// it.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let heard = |dot: &&Dot| side.context.covers(**dot) && !side.has(**dot);
     let holds = dots.iter().any(|dot| side.has(*dot));
     let knows = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
-    // If one copy is gone and another stays, there are two cases. If both are remembered, they were merged. Otherwise a
-    // client read the missing copy elsewhere and replaced it, which replaces the whole operation.
+    // If one copy is gone and another stays, there are two cases. If both are remembered, they were
+    // merged. Otherwise a client read the missing copy elsewhere and replaced it, which replaces
+    // the whole operation.
     let elsewhere = |dot: &&Dot| heard(dot) && !knows(dot) && dots.iter().any(knows);
     if holds {
         dots.iter().any(|dot| elsewhere(&dot))
@@ -96,7 +101,8 @@ pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
         .collect()
 }
 
-/// The operations that either side remembers, once for each actor that applied them. An actor's later entry wins.
+/// The operations that either side remembers, once for each actor that applied them. An actor's
+/// later entry wins.
 fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
     let mut ops: Vec<SeenOp> = Vec::with_capacity(a.ops.len() + b.ops.len());
     for op in a.ops.iter().chain(&b.ops) {
@@ -125,8 +131,8 @@ pub(super) fn is_random(op: &SeenOp) -> bool {
     op.answer.is_none()
 }
 
-/// Keeps the latest `max` operations of one sort. All copies of an operation are dropped together, because a remaining
-/// copy would imply that this node never had the others.
+/// Keeps the latest `max` operations of one sort. All copies of an operation are dropped together,
+/// because a remaining copy would imply that this node never had the others.
 pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_of_sort: fn(&SeenOp) -> bool, max: usize) {
     if ops.len() <= max {
         return;

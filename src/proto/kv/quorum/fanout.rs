@@ -1,5 +1,6 @@
-//! Decides how many owners a read asks at first. A read that asks all of them repairs those that are behind, and shows which
-//! answer fastest. A busy node does that for a sample of its reads. The others ask only the R fastest owners.
+//! Decides how many owners a read asks at first. A read that asks all of them repairs those that
+//! are behind, and shows which answer fastest. A busy node does that for a sample of its reads. The
+//! others ask only the R fastest owners.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
@@ -28,7 +29,8 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the front, after this node.
+    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the
+    /// front, after this node.
     pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
         let now_ms = now_ms.next_multiple_of(TOGETHER_MS);
         if self.due_ms < now_ms {

@@ -1,14 +1,16 @@
-//! A quorum read asks one owner for the object and the others for its causal context. If the contexts differ, it
-//! fetches and merges the missing objects. It answers once R synced owners have responded and the value is *settled*,
-//! so that no later read can miss it. It writes an unsettled value back first, and fails if that takes too long. So a
-//! value that was read once cannot vanish, even while owners change.
+//! A quorum read asks one owner for the object and the others for its causal context. If the
+//! contexts differ, it fetches and merges the missing objects. It answers once R synced owners have
+//! responded and the value is *settled*, so that no later read can miss it. It writes an unsettled
+//! value back first, and fails if that takes too long. So a value that was read once cannot vanish,
+//! even while owners change.
 //!
-//! A value is settled when W owners hold it under every rule that may have governed its write, as if that write had
-//! been acked. Every later read and every new owner then meets one of them. If R is less than W, R owners suffice. Such
-//! a bucket gets reads that need few owners, and guarantees only acked values.
+//! A value is settled when W owners hold it under every rule that may have governed its write, as
+//! if that write had been acked. Every later read and every new owner then meets one of them. If R
+//! is less than W, R owners suffice. Such a bucket gets reads that need few owners, and guarantees
+//! only acked values.
 //!
-//! Read repair follows the answer: the read stays open for a while and updates the owners that are behind. With
-//! [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
+//! Read repair follows the answer: the read stays open for a while and updates the owners that are
+//! behind. With [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +27,8 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// How long the first owner may take for its object before another is asked as well: a few times what a healthy one
-/// takes, so that hedges are rare.
+/// How long the first owner may take for its object before another is asked as well: a few times
+/// what a healthy one takes, so that hedges are rare.
 pub const HEDGE_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
 const LINGER_MS: u64 = 500;
@@ -41,7 +43,8 @@ pub enum Input {
         /// The round of the [`Effect::WriteBack`].
         round: u32,
     },
-    /// The owner did nothing, because the read has an older epoch. The read must restart under the newer rules.
+    /// The owner did nothing, because the read has an older epoch. The read must restart under the
+    /// newer rules.
     Stale,
     /// The owner cannot answer, or its machine reports that the node is down.
     Refused,
@@ -132,8 +135,8 @@ pub struct Read {
 }
 
 impl Read {
-    /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the number of owners
-    /// that settles a value: the smaller of R and W.
+    /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the
+    /// number of owners that settles a value: the smaller of R and W.
     pub fn new(
         kind: Kind,
         read: Quorum,
@@ -179,7 +182,8 @@ impl Read {
         this
     }
 
-    /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner of the read.
+    /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner
+    /// of the read.
     #[must_use]
     pub fn including(self, owner: NodeId) -> Self {
         Self {

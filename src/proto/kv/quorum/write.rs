@@ -1,15 +1,17 @@
-//! A quorum write sends a newly minted version to all owners at once. It answers when enough owners under every rule
-//! hold it durably. Owners that miss it get hints.
+//! A quorum write sends a newly minted version to all owners at once. It answers when enough owners
+//! under every rule hold it durably. Owners that miss it get hints.
 //!
-//! In an `lww` bucket each owner reports the winner after its merge. A higher stamp may belong to an earlier, acked
-//! write from a fast clock. The new write must beat it before the client gets `ok`. So the coordinator mints again,
-//! above the highest stamp that a quorum reported. Every earlier acked write is on at least one owner of that quorum.
-//! Any stamp that is still higher belongs to a concurrent write, which may win. So a write is minted at most twice,
-//! however many clients write the key. A write that a second owner may apply too takes another way: see [`ReadFirst`].
+//! In an `lww` bucket each owner reports the winner after its merge. A higher stamp may belong to
+//! an earlier, acked write from a fast clock. The new write must beat it before the client gets
+//! `ok`. So the coordinator mints again, above the highest stamp that a quorum reported. Every
+//! earlier acked write is on at least one owner of that quorum. Any stamp that is still higher
+//! belongs to a concurrent write, which may win. So a write is minted at most twice, however many
+//! clients write the key. A write that a second owner may apply too takes another way: see
+//! [`ReadFirst`].
 //!
-//! The write enters the local journal first, but goes to the other owners without waiting for the sync. So every answer
-//! other than `ok` is `unknown`. `failed` means that no owner can have the write, and the driver decides that before it
-//! creates this core.
+//! The write enters the local journal first, but goes to the other owners without waiting for the
+//! sync. So every answer other than `ok` is `unknown`. `failed` means that no owner can have the
+//! write, and the driver decides that before it creates this core.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,18 +28,20 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// Once the write is answered, an owner that is silent for this long gets a hint and is not asked again. It is longer
-/// than a slow sync.
+/// Once the write is answered, an owner that is silent for this long gets a hint and is not asked
+/// again. It is longer than a slow sync.
 const SILENT_MS: u64 = 1_000;
-/// The same before the answer. It outlasts an election: an owner that lacks the coordinator's view holds the merge
-/// until a leader sends that view.
+/// The same before the answer. It outlasts an election: an owner that lacks the coordinator's view
+/// holds the merge until a leader sends that view.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
-/// The quorum read before an `lww` write that several owners may apply: one with an idempotency key, or a forwarded one.
+/// The quorum read before an `lww` write that several owners may apply: one with an idempotency
+/// key, or a forwarded one.
 ///
-/// One copy of such a write may be acked while another is slow or cut off. That one must not replace what is written
-/// after the ack. A copy is made only if its read found no other, so the read began before the ack. The copy therefore
-/// takes the time from before its read, exceeds only what the read found, and is never minted again.
+/// One copy of such a write may be acked while another is slow or cut off. That one must not
+/// replace what is written after the ack. A copy is made only if its read found no other, so the
+/// read began before the ack. The copy therefore takes the time from before its read, exceeds only
+/// what the read found, and is never minted again.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadFirst {
     /// The time that orders versions, when the read began.
@@ -45,7 +49,8 @@ pub struct ReadFirst {
 }
 
 impl ReadFirst {
-    /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no `lww` bucket.
+    /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no
+    /// `lww` bucket.
     pub fn stamp(self, kind: Kind, is_weak: bool, found: Option<&Object>) -> Option<Stamp> {
         let highest = found.and_then(Object::top).map(|(stamp, _)| stamp);
         (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on())
@@ -62,7 +67,8 @@ pub enum Input {
         /// The owner's winner after the merge, in an `lww` bucket.
         top: Option<(Stamp, Dot)>,
     },
-    /// The owner did nothing, because the write has an older epoch. The driver supplies the newer rules.
+    /// The owner did nothing, because the write has an older epoch. The driver supplies the newer
+    /// rules.
     Stale,
     /// The owner did nothing for another reason, or its machine reports that the node is down.
     Refused,
@@ -77,7 +83,8 @@ pub enum Effect {
         /// How often the write was minted again. The response repeats it.
         round: u32,
     },
-    /// Mint the write again above this stamp and call [`Write::resend`], or pass [`Input::Refused`] for this node.
+    /// Mint the write again above this stamp and call [`Write::resend`], or pass [`Input::Refused`]
+    /// for this node.
     Remint {
         /// The highest stamp that a quorum reported.
         above: Stamp,
@@ -123,7 +130,8 @@ pub struct Write {
     held: Owners,
     /// Owners that have not responded yet. They count as silent from [`Write::silent_at_ms`].
     asked: Owners,
-    /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a hint.
+    /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a
+    /// hint.
     refused_as_stale: Vec<NodeId>,
     stale: bool,
     answered: bool,
@@ -133,8 +141,8 @@ pub struct Write {
 }
 
 impl Write {
-    /// Starts a write that this owner has just minted and passed to its journal. In an `lww` bucket, `wins` is the
-    /// write's stamp and dot.
+    /// Starts a write that this owner has just minted and passed to its journal. In an `lww`
+    /// bucket, `wins` is the write's stamp and dot.
     pub fn new(
         me: NodeId,
         rules: Vec<Quorum>,
@@ -219,8 +227,8 @@ impl Write {
         let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else {
             return OwnerState::Here;
         };
-        // A write that this node minted later is later in every respect. Once this write has been minted again above
-        // all earlier acked writes, any higher stamp may count as later too.
+        // A write that this node minted later is later in every respect. Once this write has been
+        // minted again above all earlier acked writes, any higher stamp may count as later too.
         let mine_and_later = by.actor == dot.actor && by.counter > dot.counter;
         let later = mine_and_later || self.round > 0 && (top, by) > (stamp, dot);
         if from == self.me || (top, by) == (stamp, dot) || later || Mutant::LwwAcksALoser.is_on() {
@@ -264,7 +272,8 @@ impl Write {
         if std::mem::take(&mut self.stale) {
             return self.todo.push_back(Effect::Refresh);
         }
-        // The write waits only for an answer, or for the newer rules under which an owner that is ahead will take it.
+        // The write waits only for an answer, or for the newer rules under which an owner that is
+        // ahead will take it.
         if self.asked.is_empty() && self.refused_as_stale.is_empty() {
             self.answer(Answer::Unknown {
                 acked_by: self.held.to_vec(),
@@ -292,11 +301,11 @@ impl Write {
         self.send(now_ms);
     }
 
-    /// Restarts under the rules of a newer epoch. Only this node's ack still counts: another owner may have lost its
-    /// disk, which also starts an epoch.
+    /// Restarts under the rules of a newer epoch. Only this node's ack still counts: another owner
+    /// may have lost its disk, which also starts an epoch.
     ///
-    /// `object` must be the current local object, because one from an earlier epoch may contain what was purged since
-    /// (`proto::cluster::purge`).
+    /// `object` must be the current local object, because one from an earlier epoch may contain
+    /// what was purged since (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
         if self.answered {
             return;
@@ -311,7 +320,8 @@ impl Write {
         self.decide();
     }
 
-    /// This node's copy counts only when its journal answers again: the write has got a new log entry.
+    /// This node's copy counts only when its journal answers again: the write has got a new log
+    /// entry.
     pub fn await_own_journal(&mut self) {
         let me = self.me;
         self.held.retain(|owner| *owner != me);

@@ -28,7 +28,8 @@ fn dot(counter: u64) -> Dot {
     }
 }
 
-/// The object after the writes up to this one, of which only the last one stays; of no bytes: deleted.
+/// The object after the writes up to this one, of which only the last one stays; of no bytes:
+/// deleted.
 fn after_write(counter: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     object.context.add_run(dot(counter));

@@ -1,10 +1,11 @@
-//! What an owner holds of a strong key, and how it answers a proposer. A cell is stored as an object:
+//! What an owner holds of a strong key, and how it answers a proposer. A cell is stored as an
+//! object:
 //!
 //! ```text
 //! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if any] [the outbox]…
 //! ```
-//! The ballots are tombstones. So the object's fingerprint covers both, its top stamp covers the promise, its ETag names only
-//! the value, and a cell without a value or an outbox can be purged.
+//! The ballots are tombstones. So the object's fingerprint covers both, its top stamp covers the
+//! promise, its ETag names only the value, and a cell without a value or an outbox can be purged.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,8 @@ impl Ballot {
 pub struct State {
     /// It keeps the dot and stamp of its write, however often it is accepted again.
     pub value: Option<Sibling>,
-    /// The last proposal of each recent proposer, and the operations that clients named. The oldest comes first.
+    /// The last proposal of each recent proposer, and the operations that clients named. The oldest
+    /// comes first.
     pub ops: Vec<SeenOp>,
     /// A proposal up to this stamp may have taken effect without being among `ops`.
     pub forgotten: Stamp,
@@ -152,11 +154,13 @@ pub fn plain(value: Sibling) -> Object {
     }
 }
 
-/// The context that an owner reports to a watch; `None` for a key that was never written. A value has the context that
-/// [`plain`] gives it, so a watch that knows the value ignores a promise or a failed condition. Each deletion has its
-/// own context, or the watch would mistake it for the previous one.
+/// The context that an owner reports to a watch; `None` for a key that was never written. A value
+/// has the context that [`plain`] gives it, so a watch that knows the value ignores a promise or a
+/// failed condition. Each deletion has its own context, or the watch would mistake it for the
+/// previous one.
 pub fn report(object: &Object) -> Option<Context> {
-    // The last operation is the last proposal that changed the value, so a trim repeats no deletion.
+    // The last operation is the last proposal that changed the value, so a trim repeats no
+    // deletion.
     value(object)
         .map(|value| value.dot)
         .or(object.ops.last().map(|seen| seen.dot))
@@ -169,8 +173,8 @@ fn context_of(dot: Dot) -> Context {
     context
 }
 
-/// Merges two owners' cells. A state that arrives this way under a higher promise is still one that its ballot
-/// proposed, and Paxos allows every later proposer to take it.
+/// Merges two owners' cells. A state that arrives this way under a higher promise is still one that
+/// its ballot proposed, and Paxos allows every later proposer to take it.
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));
@@ -185,9 +189,9 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     .into_object()
 }
 
-/// The owner's part of the first round. Returns the object to store and to send back, or the stamp that a ballot must
-/// exceed. `purged` is the highest stamp of the cells purged in the partition. Their promises still bind, because
-/// another owner may not have removed its copy yet.
+/// The owner's part of the first round. Returns the object to store and to send back, or the stamp
+/// that a ballot must exceed. `purged` is the highest stamp of the cells purged in the partition.
+/// Their promises still bind, because another owner may not have removed its copy yet.
 pub fn promise(
     held: Option<&Object>,
     ballot: Ballot,
@@ -208,8 +212,8 @@ pub fn promise(
     .into_object())
 }
 
-/// The owner's part of the second round. `Ok` means to store the proposal; the error is the stamp that a ballot must
-/// exceed.
+/// The owner's part of the second round. `Ok` means to store the proposal; the error is the stamp
+/// that a ballot must exceed.
 pub fn accept(held: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
     let (promised, _) = ballots(held);
     if ballots(Some(proposal)).1 < promised {

@@ -1,4 +1,5 @@
-//! What a request does to the state of a strong key, and how a state remembers which proposals and requests took effect.
+//! What a request does to the state of a strong key, and how a state remembers which proposals and
+//! requests took effect.
 
 use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
@@ -63,8 +64,9 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The first proposal in which it changed the state, and all later ones. Any one of them may have taken effect.
-    /// Each is named by its first version, which has the dot of its ballot and at least its stamp.
+    /// The first proposal in which it changed the state, and all later ones. Any one of them may
+    /// have taken effect. Each is named by its first version, which has the dot of its ballot and
+    /// at least its stamp.
     pub(super) tried: Vec<(Ballot, Outcome)>,
 }
 
@@ -147,8 +149,8 @@ fn is_proposal(seen: &SeenOp) -> bool {
 }
 
 impl State {
-    /// A proposer has one proposal per key in flight, so its last effective proposal decides the outcome of all its
-    /// others.
+    /// A proposer has one proposal per key in flight, so its last effective proposal decides the
+    /// outcome of all its others.
     pub(super) fn past_of(&self, request: &Request) -> Past {
         if Mutant::RetryBlindly.is_on() {
             return Past::NoEffect;
@@ -173,8 +175,9 @@ impl State {
         }
     }
 
-    /// Raises a new version above the earlier ones. A higher ballot does not ensure that, because proposals without a
-    /// first round keep the stamp of their ballot while their versions follow the clock.
+    /// Raises a new version above the earlier ones. A higher ballot does not ensure that, because
+    /// proposals without a first round keep the stamp of their ballot while their versions follow
+    /// the clock.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.ops.last() {
             Some(last) if (last.stamp, last.dot) >= (candidate.stamp, candidate.dot) => Ballot {
@@ -185,7 +188,8 @@ impl State {
         }
     }
 
-    /// Applies an operation, which makes `version` if it writes. Returns also whether it changed the state.
+    /// Applies an operation, which makes `version` if it writes. Returns also whether it changed
+    /// the state.
     pub(super) fn apply(
         &mut self,
         operation: &Operation,
@@ -303,7 +307,8 @@ impl State {
                 is_proposal(seen) || !is_cancelled(Tag::from_version(seen.stamp, seen.dot))
             });
         }
-        // The row knows a name while its job is there, and the state also for a while after it is done.
+        // The row knows a name while its job is there, and the state also for a while after it is
+        // done.
         let reply = match self.named(name, keeping) {
             Some(seen) if seen.digest == digest => {
                 Reply::Duplicate(Tag::from_version(seen.stamp, seen.dot))
@@ -403,7 +408,8 @@ impl State {
         )
     }
 
-    /// Records that this proposal has changed the state, and forgets entries beyond the limits on age and count.
+    /// Records that this proposal has changed the state, and forgets entries beyond the limits on
+    /// age and count.
     pub(super) fn note(&mut self, Ballot { stamp, dot }: Ballot, keeping: Keeping) {
         self.ops
             .retain(|seen| !is_proposal(seen) || seen.dot.actor != dot.actor);

@@ -1,9 +1,12 @@
-//! The versions of a strong key that its sinks may lack (ADR 40). Logging when an owner accepts would deliver writes that
-//! are never chosen, and logging only after the answer would lose some in a crash. So the outbox is part of the state.
+//! The versions of a strong key that its sinks may lack (ADR 40). Logging when an owner accepts
+//! would deliver writes that are never chosen, and logging only after the answer would lose some in
+//! a crash. So the outbox is part of the state.
 //!
-//! 1. A write appends its version, if the view that gave the proposal its epoch has a sink for the bucket.
+//! 1. A write appends its version, if the view that gave the proposal its epoch has a sink for the
+//!    bucket.
 //! 2. When that is chosen, the writing node answers, logs the version, and proposes a [`Trim`].
-//! 3. An owner whose copy keeps a version for long does the same. It logs what a majority has chosen, never its own copy.
+//! 3. An owner whose copy keeps a version for long does the same. It logs what a majority has
+//!    chosen, never its own copy.
 
 use serde::{Deserialize, Serialize};
 
@@ -84,7 +87,8 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
     }
 
-    /// `sink` is the newest that the proposal knows. A node that did not know it yet has logged in vain.
+    /// `sink` is the newest that the proposal knows. A node that did not know it yet has logged in
+    /// vain.
     pub(super) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
         if trim.sink >= sink {
             self.0.retain(|version| {

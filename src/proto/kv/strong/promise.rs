@@ -1,8 +1,9 @@
-//! Lets the node whose proposal was chosen skip the first round of its next one (Rystsov 2018, ADR 48).
+//! Lets the node whose proposal was chosen skip the first round of its next one (Rystsov 2018, ADR
+//! 48).
 //!
-//! Ballots sort by stamp, then by actor, then by counter. No rival's ballot lies between two that differ only in their
-//! counter, so an owner that accepts a ballot has also promised that actor's next one. The owner stores nothing more,
-//! and a read sees no pending promise.
+//! Ballots sort by stamp, then by actor, then by counter. No rival's ballot lies between two that
+//! differ only in their counter, so an owner that accepts a ballot has also promised that actor's
+//! next one. The owner stores nothing more, and a read sees no pending promise.
 
 use super::cell::{self, Ballot, Cell};
 use crate::kv::causal::Actor;
@@ -11,8 +12,9 @@ use crate::mutant::Mutant;
 
 /// A majority has accepted `ballot` in this epoch and at this purge floor.
 ///
-/// The driver keeps it only in memory, and removes it whenever it starts a proposal for the key. That proposal may be
-/// chosen even if it times out, so a later one must not build on the same state.
+/// The driver keeps it only in memory, and removes it whenever it starts a proposal for the key.
+/// That proposal may be chosen even if it times out, so a later one must not build on the same
+/// state.
 #[derive(Debug, Clone)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -21,10 +23,11 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// The promise for a key that this node has just drawn at random, and that no other request will create.
+    /// The promise for a key that this node has just drawn at random, and that no other request
+    /// will create.
     ///
-    /// A first round serves to find what lower ballots have chosen. Here they can only have confirmed that the key is
-    /// absent: an owner that holds its value rejects them.
+    /// A first round serves to find what lower ballots have chosen. Here they can only have
+    /// confirmed that the key is absent: an owner that holds its value rejects them.
     pub fn of_unused_key((epoch, floor): (u64, u64)) -> Self {
         Self {
             ballot: Ballot::ZERO,
@@ -33,10 +36,11 @@ impl Promise {
         }
     }
 
-    /// Returns the cell on which a proposal may build without a first round. `held` is this node's copy of the key.
+    /// Returns the cell on which a proposal may build without a first round. `held` is this node's
+    /// copy of the key.
     ///
-    /// A purge removes the ballots that would reject a stale proposal. Only the floor stops it then, and the owners of a
-    /// later epoch do not know that floor.
+    /// A purge removes the ballots that would reject a stale proposal. Only the floor stops it
+    /// then, and the owners of a later epoch do not know that floor.
     pub fn redeem(
         self,
         held: Option<&Object>,

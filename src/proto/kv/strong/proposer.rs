@@ -1,7 +1,9 @@
-//! Proposes the requests that one node has for one strong key. They queue, and each proposal takes all that wait.
+//! Proposes the requests that one node has for one strong key. They queue, and each proposal takes
+//! all that wait.
 //!
-//! Any node may propose, so a dead node delays no other. But proposers that meet on one key only defeat each other. So one
-//! that meets a rival hands its requests over to the key's first live owner, which keeps trying.
+//! Any node may propose, so a dead node delays no other. But proposers that meet on one key only
+//! defeat each other. So one that meets a rival hands its requests over to the key's first live
+//! owner, which keeps trying.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,7 +38,8 @@ pub struct Start {
     pub above: Option<Stamp>,
     pub keeping: Keeping,
     pub around: Surroundings,
-    /// The result of [`Promise::redeem`](super::promise::Promise::redeem), which replaces the first round.
+    /// The result of [`Promise::redeem`](super::promise::Promise::redeem), which replaces the first
+    /// round.
     pub chosen: Option<Cell>,
 }
 
@@ -77,14 +80,15 @@ pub enum Effect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Send the request to the first live owner, once. If that is this node, or the request certainly did not arrive,
-    /// push it again with `stays`.
+    /// Send the request to the first live owner, once. If that is this node, or the request
+    /// certainly did not arrive, push it again with `stays`.
     HandOver {
         ticket: T,
         request: Request,
         deadline_ms: u64,
     },
-    /// A majority has accepted this ballot, so the driver may keep a [`Promise`](super::promise::Promise).
+    /// A majority has accepted this ballot, so the driver may keep a
+    /// [`Promise`](super::promise::Promise).
     Chosen(Ballot),
     End(T, End),
 }
@@ -160,7 +164,8 @@ impl<T> Proposer<T> {
         self.queue.len()
     }
 
-    /// The operations of the proposal that is in its second round, each with its end if that is chosen.
+    /// The operations of the proposal that is in its second round, each with its end if that is
+    /// chosen.
     #[cfg(feature = "mutants")]
     pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &End)> {
         self.queue
@@ -175,7 +180,8 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of this moment.
+    /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of
+    /// this moment.
     pub fn start(&mut self, mut start: Start, now_ms: u64) {
         // Only a higher ballot keeps an earlier try from taking effect later.
         let all_are_untried = self
@@ -292,8 +298,8 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// Applies the waiting requests to the newest known state, and begins the second round. That round also runs if
-    /// nothing has changed, because it proves that the state was current.
+    /// Applies the waiting requests to the newest known state, and begins the second round. That
+    /// round also runs if nothing has changed, because it proves that the state was current.
     fn propose(&mut self, now_ms: u64) {
         let Some(Proposal {
             start,
@@ -327,7 +333,8 @@ impl<T> Proposer<T> {
         let found = has_retries.then(|| state.clone());
         let mut is_changed = false;
 
-        // A request that came with a higher ballot waits: that one could still take effect after this proposal.
+        // A request that came with a higher ballot waits: that one could still take effect after
+        // this proposal.
         let ready = self.queue.iter_mut().filter(|waiting| {
             waiting
                 .request
@@ -336,9 +343,10 @@ impl<T> Proposer<T> {
                 .all(|(tried, _)| *tried < ballot)
         });
         let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
-        // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
-        // compare-and-set. Reads come last, so that their clients get the newest value.
-        // An undone take comes first, before any other step can judge its lease.
+        // None has been answered, so every order is linearizable. In the order of arrival the
+        // nearest client would win every compare-and-set. Reads come last, so that their clients
+        // get the newest value. An undone take comes first, before any other step can judge its
+        // lease.
         batch.sort_by_cached_key(
             |(
                 nth,
@@ -355,13 +363,15 @@ impl<T> Proposer<T> {
             },
         );
 
-        // Both clocks were read before the first round. By that time, an idempotency key that a rival has stored since
-        // would seem to come from a clock that was far ahead, and be forgotten.
+        // Both clocks were read before the first round. By that time, an idempotency key that a
+        // rival has stored since would seem to come from a clock that was far ahead, and be
+        // forgotten.
         let (mut around, mut keeping) = (start.around, start.keeping);
         around.time.now_ms += now_ms.saturating_sub(*began_ms);
         keeping.memory.now_ms += now_ms.saturating_sub(*began_ms);
 
-        // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
+        // Versions rise in the order in which they take effect, because a sink's receiver keeps the
+        // highest.
         for (
             nth,
             (
@@ -393,7 +403,8 @@ impl<T> Proposer<T> {
                 }
             };
             is_changed |= changes;
-            // The state remembers only this node's last proposal, which would hide what became of an earlier try.
+            // The state remembers only this node's last proposal, which would hide what became of
+            // an earlier try.
             if changes || !request.is_untried() {
                 request.tried.push((version, outcome.clone()));
             }
@@ -460,7 +471,8 @@ impl<T> Proposer<T> {
             .proposal
             .as_ref()
             .map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
-        // The rival needs about as long as this proposal took. At first it may be only an old promise.
+        // The rival needs about as long as this proposal took. At first it may be only an old
+        // promise.
         self.give_up(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
         self.take_out(
             |it| !it.stays,
@@ -494,7 +506,8 @@ impl<T> Proposer<T> {
         )
     }
 
-    /// Gives each expired request the deadline that `later` returns. Call it before [`Self::handle_timeout`].
+    /// Gives each expired request the deadline that `later` returns. Call it before
+    /// [`Self::handle_timeout`].
     pub fn postpone(&mut self, now_ms: u64, later: impl Fn(&T) -> u64) {
         self.queue
             .iter_mut()
@@ -584,8 +597,8 @@ mod tests {
         std::iter::from_fn(|| proposer.poll_effect()).collect()
     }
 
-    /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`. Returns the proposed cell.
-    /// The first round takes 10 ms.
+    /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`.
+    /// Returns the proposed cell. The first round takes 10 ms.
     fn propose(
         proposer: &mut Proposer<char>,
         node: u64,

@@ -1,5 +1,6 @@
-//! Reads a strong key in one round. Owners answer with their durable state. If the result is uncertain, the read goes
-//! through the [`proposer`](super::proposer), which also settles the key for later reads.
+//! Reads a strong key in one round. Owners answer with their durable state. If the result is
+//! uncertain, the read goes through the [`proposer`](super::proposer), which also settles the key
+//! for later reads.
 
 use std::sync::Arc;
 
@@ -47,8 +48,9 @@ impl FastRead {
         }
     }
 
-    /// Makes the read doubtful if one of these owners is silent or ahead of the majority. A proposal without a first
-    /// round may have reached only that owner, and a repair could still make it the chosen one.
+    /// Makes the read doubtful if one of these owners is silent or ahead of the majority. A
+    /// proposal without a first round may have reached only that owner, and a repair could still
+    /// make it the chosen one.
     #[must_use]
     pub fn including(self, included: Owners) -> Self {
         Self { included, ..self }

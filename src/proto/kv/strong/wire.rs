@@ -1,4 +1,5 @@
-//! What a proposer or reader asks the owners of a strong key, and their answers. Variants are appended, never reordered.
+//! What a proposer or reader asks the owners of a strong key, and their answers. Variants are
+//! appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +35,8 @@ pub enum Step {
 pub enum Answer {
     /// The durable cell; after [`Step::Prepare`] with the promise.
     Holds(Option<Box<Object>>),
-    /// The owner's cell has the state of `known`. After [`Step::Look`] it has also promised nothing since.
+    /// The owner's cell has the state of `known`. After [`Step::Look`] it has also promised nothing
+    /// since.
     HoldsKnown,
     Accepted,
     Rejected(Stamp),

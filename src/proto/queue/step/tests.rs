@@ -370,7 +370,8 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
         }),
     );
 
-    // The wrong clock is a year behind, and then a year ahead. By the second the job has expired, so it must not start.
+    // The wrong clock is a year behind, and then a year ahead. By the second the job has expired,
+    // so it must not start.
     for (now_ms, starts) in [(0, true), (YEAR, false)] {
         let mut row = fresh.clone();
         row.advance_to(ClusterTime {

@@ -1,4 +1,5 @@
-//! Verifies the on-disk data of one partition, bypassing all caches: the tables, and the chunks to which they point.
+//! Verifies the on-disk data of one partition, bypassing all caches: the tables, and the chunks to
+//! which they point.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -71,8 +72,9 @@ impl DiskCheck {
         }
     }
 
-    /// Verifies the next page, and adds the keys of damaged chunks to `damaged`. Returns the bytes read, and the remaining
-    /// check if there are more pages. Fails with `Corrupt` if a table is damaged.
+    /// Verifies the next page, and adds the keys of damaged chunks to `damaged`. Returns the bytes
+    /// read, and the remaining check if there are more pages. Fails with `Corrupt` if a table is
+    /// damaged.
     pub(crate) fn read_page(
         self,
         damaged: &mut Vec<Vec<u8>>,

@@ -1,7 +1,8 @@
-//! Garbage collection of chunk files. A collection frees those files of one bucket that hold much garbage, and moves
-//! the bucket's large objects out of the tree. It scans the pointers twice: first to measure the live bytes of each
-//! file, then to copy the live objects out of the chosen files. It keeps no state on disk and bypasses the journal,
-//! because the old copy stays valid until the new pointer is flushed to a table.
+//! Garbage collection of chunk files. A collection frees those files of one bucket that hold much
+//! garbage, and moves the bucket's large objects out of the tree. It scans the pointers twice:
+//! first to measure the live bytes of each file, then to copy the live objects out of the chosen
+//! files. It keeps no state on disk and bypasses the journal, because the old copy stays valid
+//! until the new pointer is flushed to a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,8 +17,8 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The size of a page: the bytes that one step of a collection processes. Pages are small because writes to the index
-/// block while a page is appended.
+/// The size of a page: the bytes that one step of a collection processes. Pages are small because
+/// writes to the index block while a page is appended.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 /// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
 const KEY_WEIGHT: u64 = 1024;
@@ -25,19 +26,23 @@ const KEY_WEIGHT: u64 = 1024;
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
 /// A bucket is measured again when 1/N of its bytes have become garbage.
 const MEASURE_GARBAGE_DIVISOR: u64 = 20;
-/// A file is rewritten when 1/N of it is garbage. While disk space is low, [`GARBAGE_BYTES_MIN`] is enough.
+/// A file is rewritten when 1/N of it is garbage. While disk space is low, [`GARBAGE_BYTES_MIN`] is
+/// enough.
 const COPY_GARBAGE_DIVISOR: u64 = 4;
-/// Objects are not moved out of the tree while its unreclaimed garbage exceeds both this and a tenth of its size.
+/// Objects are not moved out of the tree while its unreclaimed garbage exceeds both this and a
+/// tenth of its size.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
-/// The free disk space and the reserve that should stay free, in bytes. They limit how much a step copies.
+/// The free disk space and the reserve that should stay free, in bytes. They limit how much a step
+/// copies.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpace {
     pub free: u64,
     pub reserve: u64,
 }
 
-/// The state of one bucket's garbage collection. It advances in steps, each of which scans at most one page of keys.
+/// The state of one bucket's garbage collection. It advances in steps, each of which scans at most
+/// one page of keys.
 pub struct Collection {
     bucket: BucketId,
     /// Whether the bucket was removed. Its keys are then about to be deleted, so nothing is copied.
@@ -63,7 +68,8 @@ struct Usage {
     live_bytes: u64,
 }
 
-/// An object to append to the active chunk file, provided that its tree entry still equals `stored`.
+/// An object to append to the active chunk file, provided that its tree entry still equals
+/// `stored`.
 pub(crate) struct Move {
     key: Vec<u8>,
     stored: RecordBytes,
@@ -72,9 +78,11 @@ pub(crate) struct Move {
 
 /// The result of one call of [`ChunkedIndex::collect_page`].
 pub(crate) enum Step {
-    /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the collection.
+    /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the
+    /// collection.
     Moves(Vec<Move>),
-    /// The collection is complete. The files that it has emptied are deleted only at the next checkpoint.
+    /// The collection is complete. The files that it has emptied are deleted only at the next
+    /// checkpoint.
     Ended { needs_checkpoint: bool },
 }
 
@@ -95,7 +103,8 @@ fn start_of_bucket(partition: u8, bucket: BucketId) -> Vec<u8> {
 }
 
 impl ChunkedIndex {
-    /// Sends the large objects of these buckets to files from now on. Returns the buckets that need a collection.
+    /// Sends the large objects of these buckets to files from now on. Returns the buckets that need
+    /// a collection.
     pub(crate) fn set_chunk_buckets(
         &self,
         chunk_buckets: &BTreeSet<BucketId>,
@@ -204,8 +213,9 @@ impl ChunkedIndex {
         }
     }
 
-    /// Scans the next page of keys, and returns the objects to move. While measuring, these are the large objects still
-    /// in the tree. While emptying, they are the live objects of the chosen files.
+    /// Scans the next page of keys, and returns the objects to move. While measuring, these are the
+    /// large objects still in the tree. While emptying, they are the live objects of the chosen
+    /// files.
     fn scan_page(
         &self,
         collection: &mut Collection,
@@ -287,7 +297,8 @@ impl ChunkedIndex {
         Ok(moves)
     }
 
-    /// Reads an object and verifies its checksum, so that a transient bad read cannot replace the only good copy.
+    /// Reads an object and verifies its checksum, so that a transient bad read cannot replace the
+    /// only good copy.
     fn read_for_move(&self, key: Vec<u8>, stored: RecordBytes) -> Result<Move, IndexError> {
         let object = match Pointer::decode(&key, &stored) {
             Some(pointer) => files::read(&self.files.pin(), pointer)?,
@@ -303,7 +314,8 @@ impl ChunkedIndex {
         })
     }
 
-    /// Appends the objects to chunk files and updates their pointers. Returns the size of the replaced tree entries.
+    /// Appends the objects to chunk files and updates their pointers. Returns the size of the
+    /// replaced tree entries.
     pub(crate) fn relocate(&self, moves: &[Move]) -> Result<u64, IndexError> {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
@@ -332,7 +344,8 @@ impl ChunkedIndex {
     }
 }
 
-/// Returns the files to empty, and whether there is enough disk space for every file that is worth emptying.
+/// Returns the files to empty, and whether there is enough disk space for every file that is worth
+/// emptying.
 fn choose_files(
     usage: &BTreeMap<FileId, Usage>,
     room: DiskSpace,

@@ -4,7 +4,8 @@
 //! index/chunks/BUCKET-NUMBER = sealed objects, back to back
 //! pointer = [0xb1][bucket, number, offset, length: varints][CRC32C of the key and these bytes]
 //! ```
-//! A file needs no framing: the tree says where each object is, and an object's checksum covers its key.
+//! A file needs no framing: the tree says where each object is, and an object's checksum covers its
+//! key.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,13 +28,17 @@ use crate::journal::writer::RecordBytes;
 use ringfort_base::codec;
 use ringfort_base::id::BucketId;
 
-/// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its format version.
+/// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its
+/// format version.
 const POINTER_TAG: u8 = 0xb1;
-/// The size at which a new file is started. Files are small because freeing one needs space to copy its live objects.
+/// The size at which a new file is started. Files are small because freeing one needs space to copy
+/// its live objects.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
-/// With more unsynced files than this the index counts as full, because each holds a descriptor until it is synced.
+/// With more unsynced files than this the index counts as full, because each holds a descriptor
+/// until it is synced.
 const UNSYNCED_FILES_MAX: usize = 8;
-/// Writeback is started each time this many bytes have been appended, so that the next fsync has little to do.
+/// Writeback is started each time this many bytes have been appended, so that the next fsync has
+/// little to do.
 const WRITEBACK_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A file belongs to one bucket, so a scan of that bucket finds all pointers into it.
@@ -69,8 +74,8 @@ impl Pointer {
         codec::seal(POINTER_TAG, key, &self).into()
     }
 
-    /// Returns `None` if `stored` is an inline object. A damaged pointer is treated as an object, and then fails the
-    /// object's checksum.
+    /// Returns `None` if `stored` is an inline object. A damaged pointer is treated as an object,
+    /// and then fails the object's checksum.
     pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         if stored.first() == Some(&POINTER_TAG) {
             codec::unseal(POINTER_TAG, key, stored).ok()
@@ -103,8 +108,8 @@ impl ChunkFile {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Reads an object, whose checksum the caller must verify. Descriptors are not cached, because opening the file
-    /// costs less than copying the bytes.
+    /// Reads an object, whose checksum the caller must verify. Descriptors are not cached, because
+    /// opening the file costs less than copying the bytes.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
         let read = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;
@@ -130,7 +135,8 @@ impl Drop for ChunkFile {
     }
 }
 
-/// Whether a read error means that data is lost: the file is missing or truncated, or the device reports `EIO`.
+/// Whether a read error means that data is lost: the file is missing or truncated, or the device
+/// reports `EIO`.
 pub fn is_damage(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -138,8 +144,8 @@ pub fn is_damage(error: &io::Error) -> bool {
     ) || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
-/// A placeholder for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can
-/// be removed.
+/// A placeholder for an object whose bytes are lost. It fails every checksum, so its key is
+/// reported as damaged and can be removed.
 pub fn lost_object_placeholder() -> RecordBytes {
     RecordBytes::new(&[])
 }
@@ -155,7 +161,8 @@ pub fn read(files: &PinnedFiles, pointer: Pointer) -> Result<RecordBytes, IndexE
 
 pub struct ChunkFiles {
     dir: PathBuf,
-    /// All chunk files. A file is added before the first pointer to it is written, and removed after the last is gone.
+    /// All chunk files. A file is added before the first pointer to it is written, and removed
+    /// after the last is gone.
     all: RwLock<PinnedFiles>,
     next_number: AtomicU64,
 }

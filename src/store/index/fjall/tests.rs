@@ -162,7 +162,8 @@ fn a_settled_index_keeps_no_memtable_in_memory() {
     assert_eq!(all(&index), [(b"a".to_vec(), b"1".to_vec())]);
 }
 
-/// Measured without the check: the 103rd random flip here hid keys, and the index opened as if nothing were wrong.
+/// Measured without the check: the 103rd random flip here hid keys, and the index opened as if
+/// nothing were wrong.
 #[test]
 fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     let parent = tempfile::tempdir().unwrap();
@@ -197,7 +198,8 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
         );
     }
     for byte in 0..current.len() {
-        // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is damaged.
+        // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is
+        // damaged.
         let checksum = (8..24).contains(&byte);
         assert!(
             (0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum),

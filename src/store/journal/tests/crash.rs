@@ -14,7 +14,8 @@ const SIZES: Sizes = Sizes {
 /// Steps of the script.
 const STEPS: usize = 200;
 
-/// Every nth disk image is also recovered with a second power cut at some point during the recovery.
+/// Every nth disk image is also recovered with a second power cut at some point during the
+/// recovery.
 const SECOND_CUT_EVERY: usize = 2;
 /// Every nth disk image is also written to after its recovery.
 const AFTERCARE_EVERY: usize = 3;
@@ -160,7 +161,8 @@ impl Run {
         self.examine(&self.disk.platter())
     }
 
-    /// Does the step and sets the model to what may be found meanwhile; returns what holds afterwards.
+    /// Does the step and sets the model to what may be found meanwhile; returns what holds
+    /// afterwards.
     fn perform(&mut self, step: Step) -> Result<Model, String> {
         match step {
             Step::Append => {
@@ -303,7 +305,8 @@ impl Run {
         found.map_err(|error| format!("after a second power cut: {error}"))
     }
 
-    /// What was found stays found, whatever happens next, and what is written on top of it stays too.
+    /// What was found stays found, whatever happens next, and what is written on top of it stays
+    /// too.
     fn write_on(&self, image: Platter) -> Result<(), String> {
         let disk = MemoryDisk::holding(image);
         let mut expected = self.model.check(&disk)?.groups;

@@ -1,5 +1,5 @@
-//! The running writer on a disk that fails: what was acked is durable, what is refused never comes back, nobody waits
-//! for ever.
+//! The running writer on a disk that fails: what was acked is durable, what is refused never comes
+//! back, nobody waits for ever.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -147,8 +147,8 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
         assert_eq!(rig.told.lock().committed, acked);
         assert_holds(&records_on(rig.disk.platter().after_cut()), &acked);
 
-        // The machine stays up: the cache shows what the disk never got. What a start replays must be there for good,
-        // and until it has ended what was acked.
+        // The machine stays up: the cache shows what the disk never got. What a start replays must
+        // be there for good, and until it has ended what was acked.
         let disk = MemoryDisk::holding(rig.disk.platter());
         disk.record();
         let replayed = open(&disk, SIZES).unwrap().records();
@@ -260,7 +260,8 @@ fn a_full_disk_refuses_until_there_is_room_again() {
     assert_eq!(records_on(rig.disk.platter().after_cut()), acked);
 }
 
-/// Every state that a kill or a power cut may leave now holds these records and no others, and needs no mending.
+/// Every state that a kill or a power cut may leave now holds these records and no others, and
+/// needs no mending.
 fn assert_keeps(disk: &MemoryDisk, acked: &Records) {
     assert_eq!(records_on(disk.platter()), *acked);
     disk.platter()

@@ -1,5 +1,5 @@
-//! Damage that no power cut does: flipped bits, files gone, cut short or exchanged. Opening such a journal is refused
-//! or reported, and what is replayed is what was written.
+//! Damage that no power cut does: flipped bits, files gone, cut short or exchanged. Opening such a
+//! journal is refused or reported, and what is replayed is what was written.
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
-//! A disk in memory that knows what is durable and what is only in the page cache, can fail on purpose, and can list
-//! every state a power cut may leave behind.
+//! A disk in memory that knows what is durable and what is only in the page cache, can fail on
+//! purpose, and can list every state a power cut may leave behind.
 //!
-//! Its model: a write is durable after the next `sync_data` of its file, a change of names after `sync_dir`. Before
-//! that, a power cut keeps any subset of the writes, each of them whole, not at all or torn between sectors, and any
-//! first part of the changes of names. After a failed sync the cache still shows what the disk never got.
+//! Its model: a write is durable after the next `sync_data` of its file, a change of names after
+//! `sync_dir`. Before that, a power cut keeps any subset of the writes, each of them whole, not at
+//! all or torn between sectors, and any first part of the changes of names. After a failed sync the
+//! cache still shows what the disk never got.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -69,7 +70,8 @@ pub struct Platter {
     changes: Vec<NameChange>,
 }
 
-/// What goes wrong. Syncs are counted from 1 since the plan was set; those of files still being made (`.new`) are not.
+/// What goes wrong. Syncs are counted from 1 since the plan was set; those of files still being
+/// made (`.new`) are not.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
     /// This sync fails; what it should have made durable is only in the cache from then on.
@@ -80,7 +82,8 @@ pub struct Faults {
     pub write_bytes_max: Option<usize>,
     /// No room for new files and for files to grow.
     pub full: bool,
-    /// A copy-on-write file system: each write takes room, and there is only so much for all of them.
+    /// A copy-on-write file system: each write takes room, and there is only so much for all of
+    /// them.
     pub room: Option<usize>,
     /// Syncs of files still being made fail.
     pub failing_new: bool,
@@ -412,8 +415,8 @@ impl Platter {
             .collect()
     }
 
-    /// The ways in which one write may be there: not at all, any first and any last sectors, all but one, whole.
-    /// Sectors that hold the same bytes already are left out.
+    /// The ways in which one write may be there: not at all, any first and any last sectors, all
+    /// but one, whole. Sectors that hold the same bytes already are left out.
     fn torn(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
         let durable = &self.inodes[inode].durable;
         let mut sectors = Vec::new();

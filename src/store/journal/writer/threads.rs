@@ -1,8 +1,8 @@
-//! The thread that owns a log and serves all writers. It gathers queued records into a group, writes it and syncs once.
-//! A second thread prepares the next segment.
+//! The thread that owns a log and serves all writers. It gathers queued records into a group,
+//! writes it and syncs once. A second thread prepares the next segment.
 //!
-//! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an acked write is
-//! always readable.
+//! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an
+//! acked write is always readable.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,8 @@ use ringfort_base::limits::GROUP_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::alarm::judge::sync_bucket;
 
-/// How long a group waits for the writers of the previous group to submit again. Measured: with 20 or more records in a
-/// group, the sync costs less per write than the request itself.
+/// How long a group waits for the writers of the previous group to submit again. Measured: with 20
+/// or more records in a group, the sync costs less per write than the request itself.
 const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
 /// The write rate at which a journal counts as busy.
@@ -121,7 +121,8 @@ struct Writer<D: Disk, W: Follower> {
     /// The last segment asked for.
     asked: u64,
     traffic: Traffic,
-    /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
+    /// The last mark found no space. Each attempt fills the disk, so the next one waits for another
+    /// group.
     unmarkable: bool,
     /// The earliest time for the next mark.
     next_mark: Instant,
@@ -209,8 +210,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         }
     }
 
-    /// Waits for the segment being prepared if a group with this body needs it. Two threads that create the same file
-    /// would remove each other's.
+    /// Waits for the segment being prepared if a group with this body needs it. Two threads that
+    /// create the same file would remove each other's.
     fn await_next(&mut self, body_len: usize) {
         if !self.log.fits(body_len)
             && let Some(segment) = self.finish_preparing()
@@ -227,8 +228,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         queue.prepared.take()
     }
 
-    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers, so one sync serves
-    /// many. A lone writer does not wait.
+    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers,
+    /// so one sync serves many. A lone writer does not wait.
     fn next_work(&mut self) -> Work<D::File> {
         let mut queue = self.shared.lock();
         // The last quarter arrives while this group syncs.
@@ -396,15 +397,15 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.shared.durable.store(self.committed, Ordering::Release);
     }
 
-    /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly, so that a short
-    /// pause of some writers does not shrink the groups.
+    /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly,
+    /// so that a short pause of some writers does not shrink the groups.
     fn count_writers(&mut self, in_group: usize) {
         let now = in_group + self.shared.lock().waiting.len();
         self.writers = still_writing(self.writers, now);
     }
 
-    /// Fails an unwritten group and everything submitted after it, because a later record may build on a refused one.
-    /// Ends when the queue is empty, at which point no refused record is visible.
+    /// Fails an unwritten group and everything submitted after it, because a later record may build
+    /// on a refused one. Ends when the queue is empty, at which point no refused record is visible.
     fn refuse(&mut self, mut group: Vec<Pending>) {
         let mut refused = Vec::new();
         while !group.is_empty() {
@@ -417,7 +418,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             refused.extend(acks);
             group = take_group(&mut self.shared.lock());
         }
-        // Send the errors last. Otherwise clients that retry at once could keep the loop above running forever.
+        // Send the errors last. Otherwise clients that retry at once could keep the loop above
+        // running forever.
         for ack in refused {
             let _gone = ack.send(Err(NotCommitted::NoSpace));
         }
@@ -442,7 +444,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 }
 
-/// Decays by an eighth per group, and by at least one, so a lone writer eventually waits for nobody.
+/// Decays by an eighth per group, and by at least one, so a lone writer eventually waits for
+/// nobody.
 pub(in crate::journal) fn still_writing(before: usize, now: usize) -> usize {
     now.max(before - before.div_ceil(8))
 }

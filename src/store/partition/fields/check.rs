@@ -1,8 +1,9 @@
-//! The scrub's check of the field indexes: every object must have its rows. A missing row hides a value from queries, a job
-//! from workers, or a timer from its clock. A surplus row is harmless, because whoever finds it reads the key again.
+//! The scrub's check of the field indexes: every object must have its rows. A missing row hides a
+//! value from queries, a job from workers, or a timer from its clock. A surplus row is harmless,
+//! because whoever finds it reads the key again.
 //!
-//! The scrub reads a snapshot, so a row may be missing only because its object has changed since. The indexer, which cannot
-//! race with a write, checks such keys again.
+//! The scrub reads a snapshot, so a row may be missing only because its object has changed since.
+//! The indexer, which cannot race with a write, checks such keys again.
 
 use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::index;
@@ -12,7 +13,8 @@ use ringfort_proto::kv::object::Object;
 use super::{Fields, row};
 use crate::index::{Index, IndexError};
 
-/// The keys of one page that the indexer checks again. One confirmed key is enough to rebuild its index.
+/// The keys of one page that the indexer checks again. One confirmed key is enough to rebuild its
+/// index.
 const SUSPECTS_MAX: usize = 64;
 
 /// Checks the objects of one page of the scrub.

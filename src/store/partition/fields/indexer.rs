@@ -1,8 +1,9 @@
-//! Keeps the rows of field indexes in step with the objects. It runs on the thread that writes the main index, so a
-//! build never races with a write.
+//! Keeps the rows of field indexes in step with the objects. It runs on the thread that writes the
+//! main index, so a build never races with a write.
 //!
-//! After a crash, each replayed object gets its rows again. The rows of all other objects were checkpointed with them.
-//! The row of a value that was replaced just before a crash may remain. It costs a query one read and never matches.
+//! After a crash, each replayed object gets its rows again. The rows of all other objects were
+//! checkpointed with them. The row of a value that was replaced just before a crash may remain. It
+//! costs a query one read and never matches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -87,8 +88,8 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl Indexer {
-    /// A tree whose list of tables has a number below `list_number_min` is an older copy. Fails if an unusable tree cannot be
-    /// removed.
+    /// A tree whose list of tables has a number below `list_number_min` is an older copy. Fails if
+    /// an unusable tree cannot be removed.
     pub(crate) fn open(dir: Option<PathBuf>, list_number_min: u64) -> Result<Self, IndexError> {
         let shared = Default::default();
         let wanted = Default::default();
@@ -139,7 +140,8 @@ impl Indexer {
         *self.shared.built.lock() = built;
     }
 
-    /// Removes the tree durably. A later start must not find it, because it misses all further writes.
+    /// Removes the tree durably. A later start must not find it, because it misses all further
+    /// writes.
     fn discard(&mut self) -> Result<(), IndexError> {
         self.publish(Built::new());
         (*self.shared.tree.write(), self.unflushed_bytes) = (None, 0);
@@ -164,7 +166,8 @@ impl Indexer {
                 object: value.as_ref().map(<[u8; 1]>::as_slice),
             })
             .collect();
-        // Add before removing, so that a concurrent search finds a changed key under one of its values.
+        // Add before removing, so that a concurrent search finds a changed key under one of its
+        // values.
         changes.sort_by_key(|change| change.object.is_none());
         self.unflushed_bytes += rows.keys().map(|row| row.len() as u64).sum::<u64>();
         self.shared
@@ -185,8 +188,9 @@ impl Indexer {
         })
     }
 
-    /// Updates the rows for changes that `objects` is about to receive. Their keys must be distinct. The rows are written in
-    /// steps, so that their memory stays bounded, and `on_progress` is called after each.
+    /// Updates the rows for changes that `objects` is about to receive. Their keys must be
+    /// distinct. The rows are written in steps, so that their memory stays bounded, and
+    /// `on_progress` is called after each.
     pub(crate) fn follow(
         &mut self,
         objects: &impl Index,
@@ -224,7 +228,8 @@ impl Indexer {
             return 0;
         };
 
-        // An unreadable old version leaves stale rows. They are harmless, because a query reads each key again.
+        // An unreadable old version leaves stale rows. They are harmless, because a query reads
+        // each key again.
         let old = objects.get(change.key).ok().flatten();
         let [old, new] =
             [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());

@@ -1,6 +1,6 @@
-//! The due index has one row for each tombstone and each object that expires, so a purge reads nothing else. It is a tree of
-//! its own, which the first row creates. Its flushes must not hold up the main index, so a save of the summaries
-//! includes the rows that are not in its tables yet.
+//! The due index has one row for each tombstone and each object that expires, so a purge reads
+//! nothing else. It is a tree of its own, which the first row creates. Its flushes must not hold up
+//! the main index, so a save of the summaries includes the rows that are not in its tables yet.
 //!
 //! ```text
 //! row = partition u8 · lane u8 · second u64 big-endian · index key without its partition        the value is empty
@@ -51,7 +51,8 @@ impl Rows {
             self.0.extend(old.map(|row| (row, false)));
             self.0.extend(new.map(|row| (row, true)));
         } else {
-            // A purge may have just failed on this change, so the next sweep must see the row again.
+            // A purge may have just failed on this change, so the next sweep must see the row
+            // again.
             self.0.extend(
                 new.filter(|row| row.second <= row.lane.due_until(WallTime::now().as_millis()))
                     .map(|row| (row, true)),
@@ -146,7 +147,8 @@ pub struct DueIndex {
     unflushed: Mutex<Unflushed>,
     dir: Option<PathBuf>,
     tree: Mutex<Option<Arc<FjallIndex>>>,
-    /// For each partition and lane, the earliest second of the rows added since [`Self::take_earliest`].
+    /// For each partition and lane, the earliest second of the rows added since
+    /// [`Self::take_earliest`].
     earliest: Vec<[AtomicU64; 2]>,
 }
 
@@ -163,7 +165,8 @@ impl DueIndex {
         }
     }
 
-    /// Takes [`Self::garbage_bytes`] and [`Self::unflushed`] as they were saved. Returns whether the index is usable.
+    /// Takes [`Self::garbage_bytes`] and [`Self::unflushed`] as they were saved. Returns whether
+    /// the index is usable.
     pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
         // A tree that is younger than the saved summaries gets all its rows from the replay.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
@@ -293,7 +296,8 @@ impl DueIndex {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Up to `limit` rows of a lane that begin at `from` and are due by `until_second`, and then the next row if there is one.
+    /// Up to `limit` rows of a lane that begin at `from` and are due by `until_second`, and then
+    /// the next row if there is one.
     pub fn due_rows(
         &self,
         from: &DueRow,
@@ -308,7 +312,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(rows?)
     }
 
-    /// The object of a row, or `None` if it has changed. Drops a row that is left over from an object that the disk has lost.
+    /// The object of a row, or `None` if it has changed. Drops a row that is left over from an
+    /// object that the disk has lost.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
         let matches = |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
         let object = self.read(&row.key)?;

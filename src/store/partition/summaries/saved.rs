@@ -41,7 +41,8 @@ impl Saved<'_> {
 }
 
 pub(super) struct SummaryFile {
-    /// It stays open, so that an outdated file can be removed durably while the process has no descriptor left.
+    /// It stays open, so that an outdated file can be removed durably while the process has no
+    /// descriptor left.
     dir: Option<(PathBuf, fs::File)>,
 }
 

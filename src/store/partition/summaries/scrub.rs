@@ -1,7 +1,8 @@
-//! The scrub reads a partition page by page, verifies each object and computes the summary anew. It then checks the kept
-//! summary, or supplies a missing one. It also narrows the partition's gaps, and looks up the rows that each object should
-//! have in the field indexes. Writes behind its cursor update its result, so it holds no snapshot between pages and
-//! resumes after a restart. The caller chooses the partition and the pace.
+//! The scrub reads a partition page by page, verifies each object and computes the summary anew. It
+//! then checks the kept summary, or supplies a missing one. It also narrows the partition's gaps,
+//! and looks up the rows that each object should have in the field indexes. Writes behind its
+//! cursor update its result, so it holds no snapshot between pages and resumes after a restart. The
+//! caller chooses the partition and the pace.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -82,7 +83,8 @@ pub enum Outcome {
     Rebuilt,
     /// Its gaps are narrowed. The summary is dropped, so that the next scan counts what is left.
     Narrowed,
-    /// The disk does not hold what was written. The summary is dropped, so that the next scan also restores the due index.
+    /// The disk does not hold what was written. The summary is dropped, so that the next scan also
+    /// restores the due index.
     Mismatch,
 }
 
@@ -272,7 +274,8 @@ impl<I: Index> Shared<I> {
         ))
     }
 
-    /// Narrows all unverified gaps without a pause. The index must hold what the summaries describe.
+    /// Narrows all unverified gaps without a pause. The index must hold what the summaries
+    /// describe.
     pub(in crate::partition) fn verify_gaps<D: Disk>(
         &self,
         disk: &Arc<D>,
@@ -292,8 +295,9 @@ impl<I: Index> Shared<I> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Scrubs the next page of a partition, and returns the bytes read. An unfinished scan of another partition is dropped.
-    /// Damaged objects are repaired or become gaps, and a damaged table fails it. Only one thread may call this.
+    /// Scrubs the next page of a partition, and returns the bytes read. An unfinished scan of
+    /// another partition is dropped. Damaged objects are repaired or become gaps, and a damaged
+    /// table fails it. Only one thread may call this.
     pub fn scrub_page(
         &self,
         partition: PartitionId,

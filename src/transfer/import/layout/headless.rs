@@ -1,4 +1,5 @@
-//! Refuses a table whose first row looks like the rows below it. Its values would become the names of the fields.
+//! Refuses a table whose first row looks like the rows below it. Its values would become the names
+//! of the fields.
 
 use std::io;
 

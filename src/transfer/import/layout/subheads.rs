@@ -1,4 +1,5 @@
-//! Finds rows of text between the header and numeric columns: units, a second set of names, or the real header.
+//! Finds rows of text between the header and numeric columns: units, a second set of names, or the
+//! real header.
 
 use std::io;
 
@@ -25,7 +26,8 @@ fn is_word(field: &str) -> bool {
 }
 
 impl Subheads {
-    /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may be the real header.
+    /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may
+    /// be the real header.
     pub(super) fn find(records: &[Record], may_guess: bool) -> io::Result<Self> {
         let Some((header, rows)) = records.split_first() else {
             return Ok(Self::default());
@@ -65,8 +67,8 @@ impl Subheads {
             )));
         }
 
-        // Require both the label and several words. A table of settings may have a key `unit`, and a data row may have
-        // words such as "offline" in place of its readings.
+        // Require both the label and several words. A table of settings may have a key `unit`, and
+        // a data row may have words such as "offline" in place of its readings.
         let is_units =
             UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
         let has_no_key = |row: &Record| matches!(row.field(0), "" | "[0]");

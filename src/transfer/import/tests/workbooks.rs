@@ -1,4 +1,5 @@
-//! Workbooks that no spreadsheet saves: damaged ones, and those that unpack to far more than their size.
+//! Workbooks that no spreadsheet saves: damaged ones, and those that unpack to far more than their
+//! size.
 
 use std::io::{Cursor, Read, Seek, Write};
 

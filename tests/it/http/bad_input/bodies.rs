@@ -1,4 +1,5 @@
-//! Bodies that are too large are refused before they are read, or at the limit where they did not say.
+//! Bodies that are too large are refused before they are read, or at the limit where they did not
+//! say.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -26,7 +26,8 @@ async fn send(bench: &Bench, method: &str, path: &str, body: impl Into<Vec<u8>>)
     call(&bench.client, method, path, &[], body.into()).await
 }
 
-/// A refusal with one of these statuses that says that nothing was changed, where something could have been.
+/// A refusal with one of these statuses that says that nothing was changed, where something could
+/// have been.
 fn refused(reply: &Reply, statuses: &[u16], what: &str) -> Value {
     let (status, _) = reply.problem();
     assert!(statuses.contains(&status), "{what}: {}", reply.text());

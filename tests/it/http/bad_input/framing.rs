@@ -279,7 +279,8 @@ pub async fn ambiguous_framing(bench: &Bench) {
         bench.token
     );
     assert_eq!(bench.raw(unusual.as_bytes()).await.statuses(), [200, 200]);
-    // A value whose pieces look like a refusal that would be explained, each where an answer could begin, is a value.
+    // A value whose pieces look like a refusal that would be explained, each where an answer could
+    // begin, is a value.
     let refusal = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let value = refusal
         .repeat(ANSWER_PIECE_BYTES / refusal.len() + 1)

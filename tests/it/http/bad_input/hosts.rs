@@ -1,5 +1,5 @@
-//! Plain HTTP is for this machine: whoever names another host was led here, such as a page whose name was bound anew to
-//! a loopback address, and which its browser then takes for one of ours.
+//! Plain HTTP is for this machine: whoever names another host was led here, such as a page whose
+//! name was bound anew to a loopback address, and which its browser then takes for one of ours.
 
 use std::path::Path;
 
@@ -15,7 +15,8 @@ use tokio::net::TcpStream;
 use crate::support::bad_input::Bench;
 use crate::support::{Node, call};
 
-/// Hosts under which this node answers: its name is `n1`, and the configuration adds `store.example`.
+/// Hosts under which this node answers: its name is `n1`, and the configuration adds
+/// `store.example`.
 const OURS: [&str; 14] = [
     "127.0.0.1",
     "127.0.0.1:7480",

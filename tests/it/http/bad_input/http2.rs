@@ -72,7 +72,8 @@ fn request<'a>(method: &'a str, path: &'a str, authorization: &'a str) -> Vec<(&
     ]
 }
 
-/// Sends and reads frames until the connection ends or nothing more comes; the kinds of those that came, with payloads.
+/// Sends and reads frames until the connection ends or nothing more comes; the kinds of those that
+/// came, with payloads.
 async fn exchange(bench: &Bench, bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
     let mut stream = TcpStream::connect(&bench.address).await.unwrap();
     let _refused = stream.write_all(bytes).await;
@@ -274,7 +275,8 @@ impl Flood {
         bytes
     }
 
-    /// Whether its connections come to an end while it lasts. Closed windows alone only keep their own answers waiting.
+    /// Whether its connections come to an end while it lasts. Closed windows alone only keep their
+    /// own answers waiting.
     fn is_cut(self) -> bool {
         self != Self::ClosedWindows
     }
@@ -392,7 +394,8 @@ impl Line {
     }
 }
 
-/// What still comes of uploads that were refused is no attack: others on the same connection are served.
+/// What still comes of uploads that were refused is no attack: others on the same connection are
+/// served.
 pub async fn refused_uploads(bench: &Bench) {
     let authorization = format!("Bearer {}", bench.token);
     let put = [
@@ -426,15 +429,17 @@ pub async fn refused_uploads(bench: &Bench) {
     );
 }
 
-/// Pings that wait for their answers are answered up to the limit, requests among them too; then the connection ends.
+/// Pings that wait for their answers are answered up to the limit, requests among them too; then
+/// the connection ends.
 pub async fn pings(bench: &Bench) {
     let mut line = Line::open(bench).await;
     let mut answered = 0;
     let mut sent = 0;
     let end = loop {
         if sent == answered {
-            // The limit is for ten seconds, and on a busy machine so many round trips take longer. The last pings go
-            // alone, because a connection that is closed with unread bytes loses its GOAWAY.
+            // The limit is for ten seconds, and on a busy machine so many round trips take longer.
+            // The last pings go alone, because a connection that is closed with unread bytes loses
+            // its GOAWAY.
             let count = if sent + 50 < H2_CONTROL_FRAMES_MAX {
                 50
             } else {
@@ -464,7 +469,8 @@ pub async fn pings(bench: &Bench) {
             assert!(line.next(&[HEADERS]).await.is_some());
         }
     };
-    // The preface has two frames of its own: settings, and the answer to the node's, which is not sent here.
+    // The preface has two frames of its own: settings, and the answer to the node's, which is not
+    // sent here.
     assert!(answered >= H2_CONTROL_FRAMES_MAX - 1, "{answered}");
     assert_eq!(end, Some((GOAWAY, 0)), "said with a reason");
     assert_eq!(line.next(&[PING]).await, None, "and then it is over");

@@ -28,7 +28,8 @@ enum Stops {
 }
 
 impl Stops {
-    /// Those that the node cuts soonest come last, so that all are there at once on a slow machine too.
+    /// Those that the node cuts soonest come last, so that all are there at once on a slow machine
+    /// too.
     const ALL: [Self; 5] = [
         Self::Between,
         Self::Reading,
@@ -72,7 +73,8 @@ pub async fn connections(bench: &Bench) -> usize {
         .count()
 }
 
-/// One slow client: begins, then a byte every ten seconds, until it is cut. Returns how long it was let be.
+/// One slow client: begins, then a byte every ten seconds, until it is cut. Returns how long it was
+/// let be.
 async fn dawdle(mut stream: TcpStream, stops: Stops, begins: String) -> Duration {
     let began = Instant::now();
     stream.write_all(begins.as_bytes()).await.unwrap();
@@ -134,7 +136,8 @@ pub async fn slow_clients(bench: &Bench) {
                             tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token))),
                         ));
                     }
-                    // The node's timeouts begin when it accepts a client, so none may wait long in the kernel's queue.
+                    // The node's timeouts begin when it accepts a client, so none may wait long in
+                    // the kernel's queue.
                     call(&bench.client, "GET", "/healthz", &[], "").await;
                 }
                 eprintln!(
@@ -155,7 +158,8 @@ pub async fn slow_clients(bench: &Bench) {
                 "slow clients: resident {} MiB at the end",
                 bench.resident().await / MIB
             );
-            // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
+            // Silent, in the head and in the body: cut after at most twenty seconds, whatever
+            // trickles.
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
                     let closed = tokio::time::timeout(TIMEOUT, client).await;

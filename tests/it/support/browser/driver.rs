@@ -1,6 +1,6 @@
-//! A browser for tests: headless Chromium behind chromedriver, spoken to as W3C WebDriver says, with what only the
-//! browser's own protocol can do (media, sizes, script off) through chromedriver's `goog/cdp`. Both processes are gone
-//! when it is dropped, also by a panic.
+//! A browser for tests: headless Chromium behind chromedriver, spoken to as W3C WebDriver says,
+//! with what only the browser's own protocol can do (media, sizes, script off) through
+//! chromedriver's `goog/cdp`. Both processes are gone when it is dropped, also by a panic.
 
 use std::cell::Cell;
 use std::io::{BufRead, BufReader};
@@ -27,11 +27,12 @@ use crate::support::timing::backoff;
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 const STALE: &str = "stale element reference";
 
-/// Debian's Chromium without its user interface, which needs half the processor time. The script in `/usr/bin` does not
-/// `exec` it, so killing that would leave the browser running.
+/// Debian's Chromium without its user interface, which needs half the processor time. The script in
+/// `/usr/bin` does not `exec` it, so killing that would leave the browser running.
 const HEADLESS_SHELL: &str = "/usr/lib/chromium/chromium-headless-shell";
 
-/// No sandbox, because tests run as root in places without user namespaces; nothing that calls home.
+/// No sandbox, because tests run as root in places without user namespaces; nothing that calls
+/// home.
 const FLAGS: [&str; 13] = [
     "--headless=new",
     "--no-sandbox",
@@ -44,7 +45,8 @@ const FLAGS: [&str; 13] = [
     "--disable-sync",
     "--disable-default-apps",
     "--hide-scrollbars",
-    // These save processor time: no emulated GPU, no pages for the browser's own toolbar, no spare or cached renderers.
+    // These save processor time: no emulated GPU, no pages for the browser's own toolbar, no spare
+    // or cached renderers.
     "--disable-software-rasterizer",
     "--disable-features=BackForwardCache,RenderDocument,SpareRendererForSitePerProcess,WebUIOmniboxPopup,\
      WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton",
@@ -118,13 +120,15 @@ impl Browser {
         Self::start_with(None).await
     }
 
-    /// A browser of somebody who has taken this certificate for good, and no other one that no public authority made.
+    /// A browser of somebody who has taken this certificate for good, and no other one that no
+    /// public authority made.
     pub async fn start_trusting(certificate: &Path) -> Self {
         Self::start_with(Some(certificate)).await
     }
 
     async fn start_with(certificate: Option<&Path>) -> Self {
-        // With port 0 it picks one that is free for IPv6, and exits if another test uses that port for IPv4.
+        // With port 0 it picks one that is free for IPv6, and exits if another test uses that port
+        // for IPv4.
         let port = free_ports(1);
         let mut driver = Command::new("chromedriver")
             .args([&format!("--port={port}"), "--log-level=SEVERE"])
@@ -290,7 +294,8 @@ impl Browser {
         self.wait(what, script, &[], is_true).await
     }
 
-    /// Asks a script until its answer will do. Where it never does, what the page shows is the failure's reason.
+    /// Asks a script until its answer will do. Where it never does, what the page shows is the
+    /// failure's reason.
     async fn wait(
         &self,
         what: &str,
@@ -336,7 +341,8 @@ impl Browser {
             .to_owned()
     }
 
-    /// Waits for an element that is shown. `css` may end in `:text(words)`: the first one whose text contains them.
+    /// Waits for an element that is shown. `css` may end in `:text(words)`: the first one whose
+    /// text contains them.
     async fn element(&self, css: &str) -> String {
         let (selector, words) = css
             .strip_suffix(')')
@@ -358,13 +364,15 @@ impl Browser {
         self.run(script, &[css.into()]).await == true
     }
 
-    /// Clicks the middle of an element, as a person would: what covers it is a failure. See [`Self::element`].
+    /// Clicks the middle of an element, as a person would: what covers it is a failure. See
+    /// [`Self::element`].
     pub async fn click(&self, css: &str) {
         self.clicks.set(self.clicks.get() + 1);
         self.act_on(css, "click", json!({})).await;
     }
 
-    /// Opens the form in the `details` with this id. It waits for a closed one, so it never acts on the page before.
+    /// Opens the form in the `details` with this id. It waits for a closed one, so it never acts on
+    /// the page before.
     pub async fn open_form(&self, id: &str) {
         self.click(&format!("#{id}:not([open]) > summary")).await;
     }
@@ -374,7 +382,8 @@ impl Browser {
             let element = self.element(css).await;
             let path = format!("/session/{}/element/{element}/{action}", self.session);
             let (failed, value) = self.try_request(Method::POST, &path, &body).await;
-            // A live piece was replaced in between: the same is there again, and a person would use that.
+            // A live piece was replaced in between: the same is there again, and a person would use
+            // that.
             if !failed || !(value["error"] == STALE || self.is_replaced(&element).await) {
                 assert!(!failed, "{css}: {} {}", value["error"], value["message"]);
                 return;
@@ -382,7 +391,8 @@ impl Browser {
         }
     }
 
-    /// Chromedriver acts in several steps. If the element is replaced between two, it reports other errors than [`STALE`].
+    /// Chromedriver acts in several steps. If the element is replaced between two, it reports other
+    /// errors than [`STALE`].
     async fn is_replaced(&self, element: &str) -> bool {
         let path = format!("/session/{}/element/{element}/name", self.session);
         self.try_request(Method::GET, &path, &Value::Null).await.1["error"] == STALE
@@ -462,7 +472,8 @@ impl Browser {
         path
     }
 
-    /// The paths of every POST since the last call, without their queries: what was done, as the browser sent it.
+    /// The paths of every POST since the last call, without their queries: what was done, as the
+    /// browser sent it.
     pub async fn posts(&self) -> Vec<String> {
         let log = self.post("se/log", json!({ "type": "performance" })).await;
         let events = log
@@ -486,7 +497,8 @@ impl Browser {
         posts.collect()
     }
 
-    /// Every complaint since the last call: of the page's policy, of its scripts, of the browser's console.
+    /// Every complaint since the last call: of the page's policy, of its scripts, of the browser's
+    /// console.
     pub async fn complaints(&self) -> Vec<String> {
         let witness = self
             .run("return (window.__witness || ['no witness']).splice(0)", &[])

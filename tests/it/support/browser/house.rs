@@ -42,7 +42,8 @@ impl House {
         }
     }
 
-    /// A report as a bad night leaves it: long lines, deep calls, and what a stranger might have put into them.
+    /// A report as a bad night leaves it: long lines, deep calls, and what a stranger might have
+    /// put into them.
     fn note_crash(&self) {
         let id = CrashId::new(1, NodeId(1), 1);
         let reason = "panic: index out of bounds: the len is 3 but the index is 7 <b>at</b> src/node/repair.rs:41:9";

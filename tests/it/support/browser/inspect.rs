@@ -1,9 +1,11 @@
-//! Checks that a page logs no error, keeps to its content security policy, fits the window, is small, and has no serious
-//! axe-core finding. Findings are collected, so that one run shows them all.
+//! Checks that a page logs no error, keeps to its content security policy, fits the window, is
+//! small, and has no serious axe-core finding. Findings are collected, so that one run shows them
+//! all.
 //!
-//! A view is a page in one theme at one width. The check inspects two views of each page, which cover both themes and
-//! both widths. Audits and screenshots are expensive, so it runs axe-core on one of the two, and takes a screenshot
-//! only after a finding. `tests/run --views` audits all four views and keeps a screenshot of each.
+//! A view is a page in one theme at one width. The check inspects two views of each page, which
+//! cover both themes and both widths. Audits and screenshots are expensive, so it runs axe-core on
+//! one of the two, and takes a screenshot only after a finding. `tests/run --views` audits all four
+//! views and keeps a screenshot of each.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -128,7 +130,8 @@ impl Inspector {
 
     /// What the browser shows now, in both themes and at both widths, without loading it anew.
     pub async fn state(&mut self, browser: &Browser, name: &str) {
-        // Indexes into `THEMES` and `SIZES`. Rotating them audits the shared layout in all four views.
+        // Indexes into `THEMES` and `SIZES`. Rotating them audits the shared layout in all four
+        // views.
         let audited = [(0, 1), (0, 0), (1, 0), (1, 1)][self.pages % 4];
         let opposite = (1 - audited.0, 1 - audited.1);
         self.pages += 1;
@@ -243,7 +246,8 @@ impl Inspector {
     }
 }
 
-/// Whether axe and the other checks see anything at all is asked of a page that is wrong in every way.
+/// Whether axe and the other checks see anything at all is asked of a page that is wrong in every
+/// way.
 pub fn bad_page() -> (&'static str, [&'static str; 6]) {
     let page = "<!doctype html><html><head><title>Bad</title></head><body>\
         <img src='https://elsewhere.invalid/x.png'><input><p style='width:2000px'>wide</p>\

@@ -1,4 +1,5 @@
-//! What one strong key promises, as a specification for the linearizability checker of `todc-utils`.
+//! What one strong key promises, as a specification for the linearizability checker of
+//! `todc-utils`.
 
 use todc_utils::{Action, History, Specification, WGLChecker};
 
@@ -69,7 +70,8 @@ impl Specification for Key {
     }
 }
 
-/// A write with an unknown outcome ends after everything else. The checker can place it there, which is as good as never.
+/// A write with an unknown outcome ends after everything else. The checker can place it there,
+/// which is as good as never.
 pub fn is_linearizable(entries: &[Entry]) -> bool {
     let mut actions = Vec::new();
     for (number, entry) in entries.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Clients that compete for a few keys of the bucket `h` through all nodes, and record what they asked and were told.
+//! Clients that compete for a few keys of the bucket `h` through all nodes, and record what they
+//! asked and were told.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::support::{Reply, eventually};
 
 /// Each crew has one hot key at a time.
 const CREWS: usize = 3;
-/// The checker's time doubles with each operation that overlaps the others. These three numbers bound it.
+/// The checker's time doubles with each operation that overlaps the others. These three numbers
+/// bound it.
 const CLIENTS_OF_A_CREW: usize = 5;
 const OPERATIONS_OF_A_HOT_KEY: usize = 150;
 const UNKNOWN_OF_A_KEY: usize = 4;
@@ -110,7 +112,8 @@ enum Sent {
 struct Device {
     recording: Arc<Recording>,
     crew: usize,
-    /// Most clients stay with one node. Otherwise all would soon wait for a frozen one, and nothing would happen meanwhile.
+    /// Most clients stay with one node. Otherwise all would soon wait for a frozen one, and nothing
+    /// would happen meanwhile.
     home: Option<usize>,
     random: Random,
     connections: BTreeMap<usize, Connection>,
@@ -180,7 +183,8 @@ impl Device {
                 match reply.status {
                     200 | 412 => Sent::Answered(reply),
                     404 if code(&reply.body) == "no_such_key" => Sent::Answered(reply),
-                    // A read that shows siblings is left out, so that such a bucket is judged by its order alone.
+                    // A read that shows siblings is left out, so that such a bucket is judged by
+                    // its order alone.
                     300 | 429 | 503 => Sent::NoEffect,
                     504 => Sent::Unknown,
                     _ => panic!("{method} {path}: {reply:?}"),
@@ -255,7 +259,8 @@ impl Device {
             (0..=2, _) if new.is_some() => (Condition::Absent, vec![("if-none-match", "*")]),
             _ => (Condition::None, Vec::new()),
         };
-        // Only one crew repeats its writes, because a key that remembers an `Idempotency-Key` is not purged.
+        // Only one crew repeats its writes, because a key that remembers an `Idempotency-Key` is
+        // not purged.
         let name = began.to_string();
         let repeats = self.crew == 0;
         headers.extend(repeats.then_some(("idempotency-key", name.as_str())));

@@ -1,4 +1,5 @@
-//! The oldest release that runs beside this one. `tests/run --upgrade` builds it, and names its binary in `RINGFORT_OLD`.
+//! The oldest release that runs beside this one. `tests/run --upgrade` builds it, and names its
+//! binary in `RINGFORT_OLD`.
 
 pub const OWN: &str = env!("CARGO_PKG_VERSION");
 

@@ -6,7 +6,8 @@ use ringfort::proto::control::format::Level;
 use crate::support::update::site::{Fault, Site};
 use crate::support::{call, eventually};
 
-/// Each feature that needs the newest format level is tried here: 409 before `finish`, and it works afterwards.
+/// Each feature that needs the newest format level is tried here: 409 before `finish`, and it works
+/// afterwards.
 pub async fn level_waits_for_finish(site: &Site) {
     let unfinished = (409, "update_not_finished".to_owned());
     let refused = site.order("raise").await;
@@ -88,7 +89,8 @@ pub async fn level_waits_for_finish(site: &Site) {
     assert_eq!(site.order("raise").await.json()["level"], Level::NEWEST.0);
 }
 
-/// Breaks the new release on these machines. All go back by themselves, and an alarm names the cause.
+/// Breaks the new release on these machines. All go back by themselves, and an alarm names the
+/// cause.
 pub async fn crash_loop(
     site: &Site,
     (new, previous): (&str, &str),

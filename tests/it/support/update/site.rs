@@ -130,7 +130,8 @@ impl Site {
             .ok()
     }
 
-    /// Gives the first machine an order about the update. It waits for a leader, as an operator would.
+    /// Gives the first machine an order about the update. It waits for a leader, as an operator
+    /// would.
     pub async fn order(&self, order: &str) -> Reply {
         let path = format!("/v1/update/{order}");
         let given = async || Some(call(&self.nodes[0].owner(), "POST", &path, &[], "").await);
@@ -140,7 +141,8 @@ impl Site {
         .await
     }
 
-    /// Updates all machines to this program under that name. It fails at every start once [`Self::break_on`] says so.
+    /// Updates all machines to this program under that name. It fails at every start once
+    /// [`Self::break_on`] says so.
     pub async fn update(&self, name: &str) {
         let lines = r#"for data; do :; done
 [ ! -e "$data.whole" ] || { echo out of luck >&2; kill -SEGV $$; }"#;
@@ -175,7 +177,8 @@ impl Site {
         }
     }
 
-    /// Makes this release crash on that machine, now and at every start, until another one runs there.
+    /// Makes this release crash on that machine, now and at every start, until another one runs
+    /// there.
     pub async fn break_on(&self, at: usize, name: &str, fault: Fault) {
         let whole: PathBuf = self.nodes[at].data.with_extension("whole");
         if let Fault::WholeProgram = fault {
@@ -204,7 +207,8 @@ impl Site {
         let _none = fs::remove_file(whole);
     }
 
-    /// Devices that each write a new key every 50 ms, and try the other machines where one fails them.
+    /// Devices that each write a new key every 50 ms, and try the other machines where one fails
+    /// them.
     pub fn write(&self) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicUsize::new(0));

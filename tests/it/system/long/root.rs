@@ -47,8 +47,9 @@ const FAULTS: [Fault; 9] = [
     Fault::Clock(-600),
 ];
 
-/// The step and the edit of each upgrade. The first meets a split, and the second a dead node. The second could be
-/// rolled back by itself, so it also shows that the faults do not count against the app.
+/// The step and the edit of each upgrade. The first meets a split, and the second a dead node. The
+/// second could be rolled back by itself, so it also shows that the faults do not count against the
+/// app.
 const UPGRADES: [(usize, &str); 2] = [(2, MIGRATION), (4, "sed -i 's/2.0.0/2.1.0/' app/app.toml")];
 /// Renames the list of unbilled readings, so that neither version works on the other's state.
 const MIGRATION: &str = r"

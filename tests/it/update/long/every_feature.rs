@@ -1,4 +1,5 @@
-//! Data of every feature of the old release passes an update, a rollback, a second update and the newest format level.
+//! Data of every feature of the old release passes an update, a rollback, a second update and the
+//! newest format level.
 
 use std::collections::BTreeMap;
 use std::path::Path;

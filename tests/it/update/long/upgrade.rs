@@ -12,7 +12,8 @@ use crate::support::{Node, call, eventually};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     let mut site = Site::start(&as_old()).await;
-    // The old program tests the new one by listing the first bucket, which must not be one of files.
+    // The old program tests the new one by listing the first bucket, which must not be one of
+    // files.
     let created = call(
         &site.nodes[0].owner(),
         "PUT",

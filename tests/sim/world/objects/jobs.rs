@@ -1,5 +1,6 @@
-//! The queue that the objects deliver into. It is one real group, and each job reports back to the object that put it. A
-//! job has a single try and never fails by its own fault, so every one must be done in the end.
+//! The queue that the objects deliver into. It is one real group, and each job reports back to the
+//! object that put it. A job has a single try and never fails by its own fault, so every one must
+//! be done in the end.
 
 use std::collections::BTreeSet;
 

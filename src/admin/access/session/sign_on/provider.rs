@@ -1,5 +1,6 @@
-//! Talks to an OpenID provider: the authorization code flow with PKCE. The crate `openidconnect` makes the requests and checks
-//! the tokens. This file gives it our way to the network, and describes its errors.
+//! Talks to an OpenID provider: the authorization code flow with PKCE. The crate `openidconnect`
+//! makes the requests and checks the tokens. This file gives it our way to the network, and
+//! describes its errors.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -211,7 +212,8 @@ impl Provider {
 
     /// Where the browser goes to sign in.
     pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, Failure> {
-        // Some providers tell the groups only for a scope of that name, and others refuse a scope that they do not know.
+        // Some providers tell the groups only for a scope of that name, and others refuse a scope
+        // that they do not know.
         let is_offered = |name: &&str| {
             self.metadata
                 .scopes_supported()
@@ -345,7 +347,8 @@ impl Provider {
         })
     }
 
-    /// By the standard, the code flow gives most claims only here (Core, 5.4). `None` if the provider has no such endpoint.
+    /// By the standard, the code flow gives most claims only here (Core, 5.4). `None` if the
+    /// provider has no such endpoint.
     async fn user_info(&self, tokens: &Tokens, subject: &str) -> Result<Option<Value>, String> {
         let Some(url) = self.metadata.userinfo_endpoint() else {
             return Ok(None);

@@ -1,5 +1,6 @@
-//! Reads and verifies a provider's tokens. `openidconnect` refuses a token if any standard claim has an unusual type, so it
-//! checks the signature on the original, and the claims that prove the sign-in on a copy without the others.
+//! Reads and verifies a provider's tokens. `openidconnect` refuses a token if any standard claim
+//! has an unusual type, so it checks the signature on the original, and the claims that prove the
+//! sign-in on a copy without the others.
 
 use std::time::Duration;
 

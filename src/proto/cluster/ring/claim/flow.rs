@@ -1,5 +1,6 @@
-//! A flow of least cost through a small graph: successive shortest paths with potentials, as many paths as there are of
-//! one length at a time. Costs are not negative; ties go to what was added first.
+//! A flow of least cost through a small graph: successive shortest paths with potentials, as many
+//! paths as there are of one length at a time. Costs are not negative; ties go to what was added
+//! first.
 //!
 //! Source: Ahuja, Magnanti, Orlin, Network Flows (1993) §9.7 and §9.8.
 #![expect(
@@ -48,8 +49,8 @@ impl Flow {
         edge
     }
 
-    /// Sends one unit along a path from source to sink, if it costs nothing and has room. This leaves less work for
-    /// [`run`](Self::run).
+    /// Sends one unit along a path from source to sink, if it costs nothing and has room. This
+    /// leaves less work for [`run`](Self::run).
     pub(super) fn push(&mut self, path: &[usize]) {
         if path
             .iter()
@@ -82,7 +83,8 @@ impl Flow {
         edge.cost + potentials[from] - potentials[edge.to]
     }
 
-    /// Raises the potentials by the distances from the source. Returns whether the sink is reachable.
+    /// Raises the potentials by the distances from the source. Returns whether the sink is
+    /// reachable.
     fn measure(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
         let mut distances = vec![i64::MAX; self.leaving.len()];
         distances[source] = 0;

@@ -1,7 +1,9 @@
-//! Computes how many partitions each node gets, and how many owners of one partition a zone may have.
+//! Computes how many partitions each node gets, and how many owners of one partition a zone may
+//! have.
 //!
-//! Webster's method of apportionment gives out the partitions one by one, like seats. So an added node only takes from
-//! the others, and a removed node only gives to them. No share moves between the others.
+//! Webster's method of apportionment gives out the partitions one by one, like seats. So an added
+//! node only takes from the others, and a removed node only gives to them. No share moves between
+//! the others.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -38,7 +40,8 @@ impl Shares {
             .unwrap_or_default()
     }
 
-    /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the zones' sizes allow.
+    /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the
+    /// zones' sizes allow.
     fn bounds(&self, len: usize) -> Vec<(usize, usize)> {
         let holds =
             |most: usize| self.sizes.iter().map(|size| most.min(*size)).sum::<usize>() >= len;
@@ -49,9 +52,9 @@ impl Shares {
             .collect()
     }
 
-    /// How many more owners each zone may add to `owners` in a list of `len`. Checking the maximum is enough. Single
-    /// positions fill the zones level by level, and when three are taken at once, two zones that may have two each get
-    /// at least one.
+    /// How many more owners each zone may add to `owners` in a list of `len`. Checking the maximum
+    /// is enough. Single positions fill the zones level by level, and when three are taken at once,
+    /// two zones that may have two each get at least one.
     pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
         let has = |zone| {
             owners

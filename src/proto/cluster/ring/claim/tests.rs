@@ -59,8 +59,8 @@ fn moved(before: &Lists, after: &Lists, len: usize) -> usize {
     before.iter().zip(after).map(new).sum()
 }
 
-/// Owners of a zone among the first `len`: as few as possible in the fullest, and where that leaves a choice as many as
-/// possible in the emptiest that has more nodes.
+/// Owners of a zone among the first `len`: as few as possible in the fullest, and where that leaves
+/// a choice as many as possible in the emptiest that has more nodes.
 fn assert_apart(nodes: &Nodes, lists: &Lists) {
     let mut sizes = BTreeMap::<&str, usize>::new();
     for candidate in nodes.values().filter(|candidate| candidate.weight > 0) {

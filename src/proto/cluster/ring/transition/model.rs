@@ -1,6 +1,6 @@
-//! Runs random histories of one partition against a model of its nodes. Despite plans, changes of numbers, stale
-//! coordinators, late messages, data loss and dead nodes, a read must find every write acked before it began. Once the
-//! faults stop, every transition must end.
+//! Runs random histories of one partition against a model of its nodes. Despite plans, changes of
+//! numbers, stale coordinators, late messages, data loss and dead nodes, a read must find every
+//! write acked before it began. Once the faults stop, every transition must end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,7 +159,8 @@ impl World {
         }
     }
 
-    /// Whether a node accepts a request made at log index `knows`. A node that is behind catches up first.
+    /// Whether a node accepts a request made at log index `knows`. A node that is behind catches up
+    /// first.
     fn takes(&mut self, node: NodeId, knows: usize) -> bool {
         let epoch = self.log[knows].assignment().epoch;
         let mine = self.log[self.nodes[&node].knows].assignment().epoch;
@@ -328,8 +329,8 @@ impl World {
         if !wiped {
             merged.insert(node);
         }
-        // With W = 1 no set of other owners is enough, unless the operator knows that nothing was lost because that
-        // bucket was created later.
+        // With W = 1 no set of other owners is enough, unless the operator knows that nothing was
+        // lost because that bucket was created later.
         let Control { layout, buckets } = &self.log[knows];
         let mut all = buckets
             .iter()
@@ -538,7 +539,8 @@ impl World {
         let mut held = BTreeSet::new();
         for bucket in 0..self.newest().buckets.len() {
             for node in &self.newest().assignment().now.owners {
-                // A former owner that is an owner again may not know that yet, and may drop its data.
+                // A former owner that is an owner again may not know that yet, and may drop its
+                // data.
                 let Node { knows, data, .. } = &self.nodes[node];
                 let Control { layout, buckets } = &self.log[*knows];
                 if !buckets

@@ -371,7 +371,8 @@ fn a_plan_amid_a_change_of_numbers_keeps_to_each_list_its_numbers() {
     }
     adopt(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
-    // Not dropped yet; the partition is at rest under the new numbers, and its list goes on with them.
+    // Not dropped yet; the partition is at rest under the new numbers, and its list goes on with
+    // them.
     layout.commit(plan(&layout, &[1, 2, 4]), &[bucket]).unwrap();
     assert_eq!(
         layout.assignment(P).reads(bucket).need,

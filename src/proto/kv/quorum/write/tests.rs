@@ -240,7 +240,8 @@ fn who_was_ahead_before_there_were_enough_is_told_later() {
         effects(&mut write),
         [Effect::Hint { to: NodeId(3) }, answer]
     );
-    // The rules of the newer epoch come too late to ask it again; where they come in time it is asked.
+    // The rules of the newer epoch come too late to ask it again; where they come in time it is
+    // asked.
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(effects(&mut write), []);
     let mut write = begun(vec![rule(1..=3, 2)], None);
@@ -379,7 +380,8 @@ fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
 
 #[test]
 fn a_write_without_a_quorum_waits_out_an_election() {
-    // The control leader has died. The third owner lacks the coordinator's view until a new leader sends it.
+    // The control leader has died. The third owner lacks the coordinator's view until a new leader
+    // sends it.
     let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
     let mut write = begun(vec![rule(1..=3, 2)], None);
     let _asked = effects(&mut write);
@@ -417,7 +419,8 @@ fn what_is_not_held_in_time_is_unknown() {
 }
 
 proptest! {
-    /// Whatever comes in whichever order, `ok` is said only with enough durable owners of every rule, and only once.
+    /// Whatever comes in whichever order, `ok` is said only with enough durable owners of every
+    /// rule, and only once.
     #[test]
     fn no_order_of_answers_acks_too_early(
         n in 1..6_u64, shift in 0..6_u64, inputs in vec((1..12_u64, 0..4_u8, any::<bool>()), 0..40),
