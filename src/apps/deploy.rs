@@ -26,10 +26,10 @@ use ringfort_net::call::Endpoint;
 use ringfort_proto::app::{
     AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of,
 };
+use ringfort_proto::change_log::sink::SinkCommand;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
-use ringfort_proto::log::sink::SinkCommand;
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;

@@ -20,10 +20,10 @@ use ringfort_proto::app::{
     ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of,
     is_export_name,
 };
+use ringfort_proto::change_log::sink;
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
-use ringfort_proto::log::sink;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::{due, sources, tasks};
 use ringfort_transfer::import::text::TextReader;

@@ -6,8 +6,8 @@
 
 use ringfort_base::units;
 use ringfort_proto::app::export_of;
+use ringfort_proto::change_log::sink;
 use ringfort_proto::control::State;
-use ringfort_proto::log::sink;
 use ringfort_proto::{sources, tasks};
 
 use crate::manifest::{Bucket, Manifest};

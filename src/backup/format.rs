@@ -38,10 +38,10 @@ use ringfort_features::fleets::manage::SavedFleet;
 use ringfort_features::sinks::saved::SavedChange;
 use ringfort_features::tasks::saved::SavedTask;
 use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::change_log::sink;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
-use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 
 /// The newest format. Format 2 adds fleets, documents, sinks and further kinds of bucket, and

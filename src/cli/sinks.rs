@@ -19,8 +19,8 @@ use ringfort_api::sinks::{
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, ParkedView, SinkView};
+use ringfort_proto::change_log::sink::Document;
 use ringfort_proto::control::secret::Secret;
-use ringfort_proto::log::sink::Document;
 
 mod balance;
 mod ids;

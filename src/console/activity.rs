@@ -167,7 +167,7 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     };
     let mut entries = node.timeline.view(&filter).await.entries;
     if search.text.is_empty() {
-        crate::inside::timeline::fold_alarms(&mut entries);
+        crate::diagnostics::timeline::fold_alarms(&mut entries);
     }
     entries.reverse();
     entries.truncate(ROWS_MAX);

@@ -2,9 +2,9 @@
 
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::documents::routes;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::log::sink::SITE;
 use ringfort_runtime::caller::Caller;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,9 +24,9 @@ use ringfort_http::query::Query;
 use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::change_log::sink::{Document, PULL};
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
 
 const SINK_PARAM: Param = Param::from_pattern(ONE);

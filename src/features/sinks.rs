@@ -1,4 +1,4 @@
-//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::log`] explains the
+//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::change_log`] explains the
 //! protocol, and `kv/entries.rs` makes the entries. `tracker` saves progress and frees space;
 //! `push` and `pull` deliver; `copy` logs what a bucket held before; `balance` and `orders` read
 //! and change the progress of all partitions.
@@ -36,14 +36,14 @@ use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::change_log::backlog::Backlog;
+use ringfort_proto::change_log::entry::{SinkId, Slot};
+use ringfort_proto::change_log::pace;
+use ringfort_proto::change_log::request::{SinkRequest, SinkResponse, Status};
+use ringfort_proto::change_log::sink::{self, Document, Sink, SinkCommand};
 use ringfort_proto::control::rejection::{Reason, invalid_field};
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Applied, Command, State};
-use ringfort_proto::log::backlog::Backlog;
-use ringfort_proto::log::entry::{SinkId, Slot};
-use ringfort_proto::log::pace;
-use ringfort_proto::log::request::{SinkRequest, SinkResponse, Status};
-use ringfort_proto::log::sink::{self, Document, Sink, SinkCommand};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;

@@ -23,10 +23,10 @@ use crate::sinks::SinkService;
 use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
+#[cfg(doc)]
+use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::{Reason, invalid_field};
-#[cfg(doc)]
-use ringfort_proto::log::sink::SITE;
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{self, Frame};
 use ringfort_runtime::Runtime;

@@ -12,14 +12,14 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::SteadyTime;
+use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
+use ringfort_proto::change_log::progress::Progress;
 use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
-use ringfort_proto::log::change::Change;
-use ringfort_proto::log::entry::{Addressees, EntryId, Segment};
-use ringfort_proto::log::progress::Progress;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 

@@ -10,6 +10,8 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 use ringfort_base::limits::{KEYED_OP_TTL, MEMORY_GRACE};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::entry::{self, Addressees};
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Kind;
@@ -20,8 +22,6 @@ use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{
     Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
 };
-use ringfort_proto::log::change::{Cause, Change};
-use ringfort_proto::log::entry::{self, Addressees};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Decision, Next, Pending};

@@ -13,12 +13,12 @@ use crate::Keys;
 use crate::strong::Written;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::WallTime;
+use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Content, Sibling};
 use ringfort_proto::kv::strong::operation::Operation;
 use ringfort_proto::kv::strong::outbox::Trim;
-use ringfort_proto::log::change::Change;
-use ringfort_proto::log::entry::Addressees;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 

@@ -6,7 +6,7 @@ mod acceptor;
 mod batcher;
 mod orphans;
 mod promises;
-mod queue;
+mod proposer;
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use acceptor::Acceptor;
 use batcher::{Heard, Letter, Reply, VoteBatcher};
 use promises::{CachedPromise, Promises};
-use queue::{Ending, Mail, Push, Ticket};
+use proposer::{Ending, Mail, Push, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::limits::REPLICAS_MAX;
@@ -477,7 +477,7 @@ impl Strong {
             began,
             writes: request.operation != Operation::Read,
         };
-        queue::push(
+        proposer::push(
             self,
             key,
             Push {

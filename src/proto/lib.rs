@@ -12,6 +12,7 @@
 pub mod access;
 pub mod app;
 pub mod cache;
+pub mod change_log;
 pub mod cluster;
 pub mod control;
 pub mod diagnostics;
@@ -20,7 +21,6 @@ pub mod due;
 pub mod files;
 pub mod hub;
 pub mod kv;
-pub mod log;
 pub mod message;
 pub mod migrate;
 pub mod mutant;

@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::log::sink::SITE;
+use crate::change_log::sink::SITE;
 
 /// The type of a resource. It is stored, so variants are appended, never reordered.
 #[derive(

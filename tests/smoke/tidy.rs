@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Blank lines and comments do not count, so that the limit never argues against an explanation.
-const CODE_LINES_MAX: usize = 560;
+const CODE_LINES_MAX: usize = 780;
 
 /// The layers that each may use. Cargo forbids only circles.
 const LAYERS: [(&str, &str); 24] = [

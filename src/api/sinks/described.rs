@@ -13,7 +13,7 @@ use crate::sinks::{
     WaitingEventsPage,
 };
 use ringfort_features::sinks::view::{Affected, BatchView, IdsView, SinkView};
-use ringfort_proto::log::sink::Document;
+use ringfort_proto::change_log::sink::Document;
 
 const SINK_RESPONSE: ResponseSpec = (200, "The sink", Content::json::<SinkView>());
 const AFFECTED_RESPONSE: ResponseSpec = (

@@ -19,7 +19,7 @@ use ringfort_api::sinks::SinkBalance;
 use ringfort_base::exit::Exit;
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{HourView, IdsView};
-use ringfort_proto::log::entry;
+use ringfort_proto::change_log::entry;
 
 /// How far the balance reaches back.
 const KEPT_MS: u64 = 62 * 86_400_000;

@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::secret;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
 use ringfort_base::exit::Exit;
-use ringfort_proto::log::entry;
+use ringfort_proto::change_log::entry;
 
 /// Some 25 million ids.
 const FILE_BYTES_MAX: usize = 1 << 30;

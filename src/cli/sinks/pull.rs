@@ -22,7 +22,7 @@ use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
-use ringfort_proto::log::pace::{Load, Pace};
+use ringfort_proto::change_log::pace::{Load, Pace};
 
 /// Longer than any wait that a request asks for.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);

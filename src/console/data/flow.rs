@@ -1,7 +1,7 @@
 //! Which sources fill a bucket, and where its changes go.
 
 use ringfort_node::Node;
-use ringfort_proto::log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::sources::definition::Mode;
 
 pub struct Flow {

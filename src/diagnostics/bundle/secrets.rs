@@ -11,10 +11,10 @@ use ringfort_proto::control::settings::MAIL_PASSWORD;
 
 use ringfort_admin::access::TOKEN_PREFIX;
 use ringfort_base::codec;
+use ringfort_proto::change_log::sink;
 use ringfort_proto::cluster::invite;
 use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
-use ringfort_proto::log::sink;
 use ringfort_runtime::settings::Settings;
 
 /// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of

@@ -11,12 +11,12 @@ use ringfort_base::id::BucketId;
 use ringfort_base::sort;
 use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::change_log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
+use ringfort_proto::change_log::progress::{Outcome, Progress};
+use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
+use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
-use ringfort_proto::log::progress::{Outcome, Progress};
-use ringfort_proto::log::request::{SinkRequest, SinkResponse};
-use ringfort_proto::log::tally::Tally;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 

@@ -15,14 +15,14 @@ use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::list::Range;
+use ringfort_proto::change_log::backlog::TAKEOVER_MS;
+use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::entry::Addressees;
+use ringfort_proto::change_log::sink::{Feed, SITE, SinkCommand};
 use ringfort_proto::control::Command;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::log::backlog::TAKEOVER_MS;
-use ringfort_proto::log::change::{Cause, Change};
-use ringfort_proto::log::entry::Addressees;
-use ringfort_proto::log::sink::{Feed, SITE, SinkCommand};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 

@@ -9,9 +9,9 @@ use serde_json::value::RawValue;
 
 use ringfort_base::id::ClusterId;
 use ringfort_base::{codec, schema, time};
+use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::kv::causal::Dot;
-use ringfort_proto::log::change::{Cause, Change};
-use ringfort_proto::log::entry::EntryId;
 
 #[derive(Default, Serialize, JsonSchema)]
 #[schemars(rename = "SinkEvent")]

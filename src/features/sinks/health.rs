@@ -11,10 +11,10 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_observe::shared;
+use ringfort_proto::change_log::entry::HOUR_MS;
+use ringfort_proto::change_log::request::{Backlog, SinkRequest, SinkResponse, Status};
+use ringfort_proto::change_log::sink::{Document, SITE, Sink};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::log::entry::HOUR_MS;
-use ringfort_proto::log::request::{Backlog, SinkRequest, SinkResponse, Status};
-use ringfort_proto::log::sink::{Document, SITE, Sink};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -396,7 +396,7 @@ impl Subsystem for SinkService {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
             let sink = |it: SinkView| {
-                let kind = if it.definition.to == ringfort_proto::log::sink::PULL {
+                let kind = if it.definition.to == ringfort_proto::change_log::sink::PULL {
                     "pull"
                 } else {
                     "push"

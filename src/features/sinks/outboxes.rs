@@ -18,11 +18,11 @@ use ringfort_base::id::BucketId;
 use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
+use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::kv::strong::outbox;
-use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::watch::feed::Cursor;
 use ringfort_runtime::error::NodeError;
 

@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
+use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::{Object, merge};
-use ringfort_proto::log::change::Change;
-use ringfort_proto::log::entry::EntryId;
 
 use super::SinkService;
 

@@ -10,10 +10,10 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
 use ringfort_kv::list::Range;
+use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::log::change::{Cause, Change};
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 
 use crate::sinks::event::Event;
 use ringfort_base::schema;
-use ringfort_proto::log::sink::Document;
+use ringfort_proto::change_log::sink::Document;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Sink")]

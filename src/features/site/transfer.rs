@@ -6,19 +6,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::kv::map;
-use ringfort_proto::log::change::{Cause, Change};
 
 use super::{SiteService, invalid};
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::Foreign;
+use ringfort_proto::change_log::pace::Pace;
+use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Refused};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::log::pace::Pace;
-use ringfort_proto::log::sink::SITE;
 use ringfort_proto::site::Terms;
 use ringfort_proto::site::exchange::{self, Floors, KEYS_MAX, Parcel, Wanted};
 use ringfort_runtime::cluster::view::View;

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::acceptor::Acceptor;
 use super::promises::Promises;
-use super::queue::Mail;
+use super::proposer::Mail;
 use crate::coordinator::batcher::{Batcher, Turn};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;

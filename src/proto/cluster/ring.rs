@@ -2,8 +2,8 @@
 //! partition to its owners, and change owners so that no read misses an acked write
 //! (docs/internals/ownership.md).
 
+use crate::change_log::entry::LOG_BIT;
 use crate::kv::bucket::{PLACED_BIT, PartitionBy};
-use crate::log::entry::LOG_BIT;
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 

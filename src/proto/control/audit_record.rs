@@ -11,10 +11,10 @@ use super::{Command, State};
 use crate::access::audit::Attribution;
 use crate::access::audit::record::{AuditAction as Action, AuditRecord};
 use crate::app::AppCommand;
+use crate::change_log::sink::SinkCommand;
 use crate::control::restore::RestoreCommand;
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::Definition;
-use crate::log::sink::SinkCommand;
 use crate::resource::Resource;
 use crate::resource::ResourceKind::{
     Bucket, Document, Fleet, Index, Server, Sink, Source, Task, Token, User,

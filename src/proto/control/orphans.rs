@@ -8,10 +8,10 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::State;
+use crate::change_log::entry::LOG_BIT;
 use crate::kv::bucket::{Definition, Kind, PLACED_BIT, PartitionBy, number_of};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
-use crate::log::entry::LOG_BIT;
 use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 

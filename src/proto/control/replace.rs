@@ -5,7 +5,7 @@
 use super::rejection::Reason;
 use super::restore::{Unfinished, marker_of};
 use super::{Applied, Refused, State};
-use crate::log::sink::log_bucket;
+use crate::change_log::sink::log_bucket;
 use ringfort_base::checksum;
 
 const STAGING_PREFIX: &str = "ringfort.restoring.";

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::rejection::{Reason, invalid_field};
 use super::secret::Secret;
 use super::{Applied, Bucket, Refused, State};
-use crate::kv::bucket::{self, Kind};
-use crate::kv::key;
-use crate::log::backlog::Log;
-use crate::log::entry::{LOG_BIT, SinkId, Sinks};
-use crate::log::sink::{
+use crate::change_log::backlog::Log;
+use crate::change_log::entry::{LOG_BIT, SinkId, Sinks};
+use crate::change_log::sink::{
     BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket,
 };
+use crate::kv::bucket::{self, Kind};
+use crate::kv::key;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 

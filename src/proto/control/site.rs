@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::rejection::{Reason, invalid_field};
 use super::{Applied, Refused, State};
+use crate::change_log::sink::{self, BUCKETS_MAX, SITE};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
-use crate::log::sink::{self, BUCKETS_MAX, SITE};
 use crate::site::{Invite, Link, NO_TTL, Site, SiteCommand, Terms};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::log::entry::LOG_BIT;
+use crate::change_log::entry::LOG_BIT;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 

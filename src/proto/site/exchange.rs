@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Terms;
 use super::first_link::Contents;
+use crate::change_log::change::{Cause, Change};
+use crate::change_log::pace;
 use crate::control::format::Level;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
 use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
-use crate::log::change::{Cause, Change};
-use crate::log::pace;
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob};

@@ -3,14 +3,14 @@
 use super::exchange::{self, Compared, Floors, Frame, Page, Wanted};
 use super::invite::{self, Code};
 use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
+use crate::change_log::change::Cause;
+use crate::change_log::sink::SITE;
 use crate::control::format::Level;
 use crate::control::secret::Secret;
 use crate::control::{ClusterIdentity, Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
-use crate::log::change::Cause;
-use crate::log::sink::SITE;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, PartitionId};
 
@@ -273,7 +273,7 @@ fn only_new_versions_are_logged_and_none_goes_back() {
         [],
         "it lost"
     );
-    let own = crate::log::change::Change {
+    let own = crate::change_log::change::Change {
         cause: Cause::Copy,
         ..new[0].clone()
     };

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 
 use crate::journal::writer::RecordBytes;
 use crate::partition::record::{self, Record};
+use ringfort_proto::change_log::entry::{self, Slot};
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::log::entry::{self, Slot};
 
 /// A slot and the size of its record, or `None` if its object was removed.
 pub type LogEvent = (Slot, Option<u64>);

@@ -3,13 +3,13 @@
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::partition::{Decision, Origin, Pending, Store, StoreError, record};
+use ringfort_proto::change_log::entry::{self, Slot};
 use ringfort_proto::files::CHUNK_BYTES;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::log::entry::{self, Slot};
 use ringfort_proto::message::Sealed;
 
 pub struct Merging {

@@ -6,11 +6,11 @@ use crate::control::View;
 use crate::disk::KeyId;
 use crate::io::Io;
 use crate::log::About;
+use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::kv::strong::operation::{Operation, Outcome};
 use ringfort_proto::kv::strong::outbox::Trim;
-use ringfort_proto::log::entry::Addressees;
 use ringfort_proto::mutant::Mutant;
 
 impl Node {

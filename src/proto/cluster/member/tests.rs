@@ -13,6 +13,8 @@ use crate::cluster::member::{Effect, HEALTH_SCORE_MAX, Membership, Setup};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_test_deps::rounds;
 
+mod reports;
+
 struct Node {
     cluster: ClusterId,
     starts: u64,
@@ -679,134 +681,6 @@ fn a_message_is_checked_before_anything_is_handled() {
         while member.poll_effect().is_some() {}
         member.handle_timeout(now);
     }
-}
-
-#[test]
-fn what_a_node_says_of_itself_reaches_everybody() {
-    let mut world = World::new(5, 61);
-    world.until(20_000, World::all_up);
-    let disk = DiskNews {
-        free: 5,
-        total: 9,
-        stored: 2,
-    };
-    let handoff = HandoffNews {
-        bytes: 70,
-        bytes_per_s: 7,
-        eta_s: Some(3),
-    };
-    let release = "1.2.0".into();
-    let serving = Serving::Yes;
-    let load = 3;
-    let requests_per_s = 11;
-    let digests = Some(Digests {
-        applied: 9,
-        control: 1 << 60,
-        differing: 2,
-        heals_s: Some(9),
-        ..Digests::default()
-    });
-    let layout = 7;
-    let applied = 9;
-    let durable_positions = None;
-    let wall_ms = 1_700_000_000_000;
-    let digests_and_clock = News {
-        digests,
-        wall_ms,
-        durable_positions,
-        ..News::default()
-    };
-    let news = News {
-        serving,
-        release,
-        layout,
-        applied,
-        load,
-        requests_per_s,
-        disk,
-        handoff,
-        ..digests_and_clock
-    };
-    let told_ms = world.now;
-    world.on(NodeId(4), |member, now| member.tell(news.clone(), now));
-    let told = |news: News| {
-        move |world: &World| {
-            let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
-            // A peer lets the clock run on when a later record repeats its report.
-            let is_it = |seen: &News| {
-                seen.wall_ms >= wall_ms
-                    && News {
-                        wall_ms,
-                        ..seen.clone()
-                    } == news
-            };
-            others.all(|(_, node)| {
-                node.member
-                    .as_ref()
-                    .unwrap()
-                    .seen(NodeId(4))
-                    .unwrap()
-                    .news
-                    .as_ref()
-                    .is_some_and(is_it)
-            })
-        }
-    };
-    world.until(100, told(news.clone()));
-    // What nobody acts on goes with what is sent anyway.
-    let sent = world.sent;
-    let later = News {
-        applied: 10,
-        ..news
-    };
-    world.on(NodeId(4), |member, now| {
-        member.tell(
-            News {
-                wall_ms: wall_ms + now - told_ms,
-                ..later.clone()
-            },
-            now,
-        )
-    });
-    assert_eq!(world.sent, sent);
-    world.until(10_000, told(later));
-}
-
-#[test]
-fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
-    const EPOCH_MS: u64 = 1_700_000_000_000;
-    let mut world = World::new(3, 5);
-    world.until(20_000, World::all_up);
-    let report = |world: &mut World, applied, offset_ms: u64| {
-        let sent = world.sent;
-        let news = |now| News {
-            applied,
-            wall_ms: EPOCH_MS + offset_ms + now,
-            ..News::default()
-        };
-        world.on(NodeId(3), |member, now| member.tell(news(now), now));
-        world.sent > sent
-    };
-    let seen = |world: &World| {
-        world.nodes[&NodeId(1)]
-            .member
-            .as_ref()
-            .unwrap()
-            .seen(NodeId(3))
-            .unwrap()
-            .clone()
-    };
-
-    assert!(report(&mut world, 0, 0), "the first reading");
-    for applied in 1..20 {
-        assert!(!report(&mut world, applied, 0), "the clock only ran on");
-        world.until(10_000, |world| {
-            seen(world).news.is_some_and(|news| news.applied == applied)
-        });
-        let behind_ms = EPOCH_MS + world.now - seen(&world).wall_ms(world.now).unwrap();
-        assert!(behind_ms <= 20, "{behind_ms} ms");
-    }
-    assert!(report(&mut world, 20, 60_000), "a step");
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Tests the rules of pins, and every order of a replacement's steps.
 
 use super::*;
+use crate::change_log::sink::{Definition, SinkCommand};
 use crate::control::format::Level;
 use crate::control::members::MemberState;
 use crate::control::secret::Secret;
 use crate::control::{ClusterIdentity, Command};
-use crate::log::sink::{Definition, SinkCommand};
 use ringfort_base::id::ClusterId;
 
 /// A node, its key, and the key that has signed.

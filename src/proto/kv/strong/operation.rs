@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::cell::{Ballot, State};
 use super::outbox::Trim;
+use crate::change_log::entry::SinkId;
 use crate::cluster::time::ClusterTime;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
 use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
-use crate::log::entry::SinkId;
 use crate::mutant::Mutant;
 use crate::queue::id::Tag;
 use crate::queue::row::Row;

@@ -10,9 +10,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::change_log::entry::SinkId;
 use crate::kv::causal::Dot;
 use crate::kv::object::{Content, Object, Sibling};
-use crate::log::entry::SinkId;
 use crate::mutant::Mutant;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 

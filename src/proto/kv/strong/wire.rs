@@ -69,12 +69,12 @@ impl Question {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::change_log::entry::SinkId;
     use crate::kv::causal::{Actor, Dot};
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition, Memory};
     use crate::kv::strong::cell::Cell;
     use crate::kv::strong::operation::{Keeping, Operation, Request, Surroundings};
-    use crate::log::entry::SinkId;
     use ringfort_base::codec::{self, Blob};
     use ringfort_base::id::{BucketId, Incarnation, OpId};
 

@@ -1,8 +1,8 @@
 //! What a node sends next, and when it removes an entry.
 
 use super::*;
+use crate::change_log::entry::{Addressees, HOUR_MS};
 use crate::kv::causal::Actor;
-use crate::log::entry::{Addressees, HOUR_MS};
 use ringfort_base::id::{Incarnation, NodeId};
 
 const LOG: BucketId = BucketId(9);

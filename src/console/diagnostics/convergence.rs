@@ -30,7 +30,7 @@ const CONVERGENCE_ROWS_MAX: usize = 50;
 pub const CONVERGENCE: &str = "/convergence";
 
 #[derive(Template)]
-#[template(path = "inside/convergence.html")]
+#[template(path = "diagnostics/convergence.html")]
 struct Whole {
     page: Page,
     view: View,

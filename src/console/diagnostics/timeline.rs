@@ -161,7 +161,7 @@ impl Choice {
 }
 
 #[derive(Template)]
-#[template(path = "inside/timeline.html")]
+#[template(path = "diagnostics/timeline.html")]
 struct Whole {
     page: Page,
     view: View,

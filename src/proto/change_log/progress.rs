@@ -360,9 +360,9 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::change_log::change::{Cause, Change};
     use crate::kv::causal::Actor;
     use crate::kv::object::{Content, Sibling, Stamp};
-    use crate::log::change::{Cause, Change};
     use ringfort_base::codec;
     use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId, PartitionId};
 

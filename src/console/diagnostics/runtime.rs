@@ -9,8 +9,8 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::inside::last;
-use crate::inside::last::Last;
+use crate::diagnostics::last;
+use crate::diagnostics::last::Last;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
@@ -41,7 +41,7 @@ pub struct View {
 }
 
 #[derive(Template)]
-#[template(path = "inside/runtime.html")]
+#[template(path = "diagnostics/runtime.html")]
 struct Runtime {
     page: Page,
     view: View,

@@ -1,0 +1,188 @@
+//! Routes of live updates, the sign-in, diagnostics and support.
+
+use crate::diagnostics::{convergence, runtime, timeline};
+use crate::{activity, check_ins, crashes, live, login, logs, monitoring, outcomes, page, support};
+use ringfort_http::route::Route;
+use ringfort_proto::access::scope::Need;
+
+#[expect(clippy::too_many_lines, reason = "a table")]
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            page::LIVE_PATH,
+            Need::Observe,
+            "Events that keep an open page live",
+            live::stream,
+        ),
+        Route::get("/sign-in", Need::Nothing, "Sign-in form", login::ask),
+        Route::post(
+            "/sign-in",
+            Need::Nothing,
+            "Sign in with name and password",
+            login::sign_in,
+        ),
+        Route::get(
+            login::LINK,
+            Need::Nothing,
+            "Sign in with a one-time link",
+            login::open_link,
+        ),
+        Route::post(
+            login::LINK,
+            Need::Nothing,
+            "Confirm a sign-in link that was opened indirectly",
+            login::use_link,
+        ),
+        Route::get(
+            "/sign-in/oidc",
+            Need::Nothing,
+            "Begin a single sign-on",
+            login::sign_on::begin,
+        ),
+        Route::get(
+            login::sign_on::CALLBACK,
+            Need::Nothing,
+            "Finish a single sign-on",
+            login::sign_on::finish,
+        ),
+        Route::get(
+            login::TO_APP,
+            Need::SignedIn,
+            "Continue to the app's pages",
+            login::continue_to_app,
+        ),
+        Route::post("/sign-out", Need::SignedIn, "Sign out", login::sign_out),
+        Route::get(
+            "/claim",
+            Need::Nothing,
+            "Form for creating the first user",
+            login::ask_claim,
+        ),
+        Route::post(
+            "/claim",
+            Need::Nothing,
+            "Create the first user with the claim code",
+            login::claim,
+        ),
+        Route::get(
+            activity::ACTIVITY,
+            Need::Observe,
+            "Search changes, logs and crashes",
+            activity::show,
+        ),
+        Route::get(
+            timeline::TIMELINE,
+            Need::Observe,
+            "Cluster changes with their causes",
+            timeline::show,
+        ),
+        Route::get(
+            convergence::CONVERGENCE,
+            Need::Observe,
+            "Differences between replicas",
+            convergence::show,
+        ),
+        Route::get(
+            "/refused",
+            Need::Observe,
+            "Refused requests",
+            monitoring::refused,
+        ),
+        Route::get(
+            "/outcomes",
+            Need::Observe,
+            "Request outcomes",
+            outcomes::show,
+        ),
+        Route::get(
+            "/requests",
+            Need::Observe,
+            "Slow requests and busy keys",
+            monitoring::requests,
+        ),
+        Route::get(
+            "/availability",
+            Need::Observe,
+            "Availability and outages",
+            monitoring::availability,
+        ),
+        Route::get(
+            crashes::LIST,
+            Need::Observe,
+            "Crash reports, grouped by cause",
+            crashes::list,
+        ),
+        Route::get(
+            crashes::ONE,
+            Need::Observe,
+            "One crash report",
+            crashes::show,
+        ),
+        Route::get(
+            runtime::RUNTIME,
+            Need::Observe,
+            "A machine's tasks, load and failures",
+            runtime::runtime,
+        ),
+        Route::get(
+            runtime::INSIDE,
+            Need::Observe,
+            "A machine's resource usage and configuration",
+            runtime::within,
+        ),
+        Route::get(
+            logs::LOGS,
+            Need::Observe,
+            "Search the log of all machines",
+            logs::show,
+        ),
+        Route::get(
+            logs::DOWNLOAD,
+            Need::Observe,
+            "Download the matching log lines",
+            logs::download,
+        ),
+        Route::get(
+            support::PATH,
+            Need::Observe,
+            "Support bundles",
+            support::show,
+        ),
+        Route::post(
+            support::PATH,
+            Need::Observe,
+            "Create a support bundle",
+            support::make,
+        ),
+        Route::post(
+            support::SEND,
+            Need::Operate,
+            "Send a support bundle to the vendor",
+            support::send,
+        ),
+        Route::post(
+            support::DECIDE,
+            Need::Operate,
+            "Send or decline a requested bundle",
+            support::decide,
+        ),
+        Route::get(
+            check_ins::PATH,
+            Need::Observe,
+            "Check-ins with the vendor, and its offers",
+            check_ins::show,
+        ),
+        Route::post(
+            check_ins::PATH,
+            Need::Operate,
+            "Check in with the vendor now",
+            check_ins::check_in,
+        ),
+        Route::post(
+            check_ins::OFFER,
+            Need::Admin,
+            "Download and check an offer",
+            check_ins::check_offer,
+        ),
+    ]
+}
