@@ -29,6 +29,7 @@ pub mod objects;
 pub(crate) mod secrets;
 mod served;
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![

@@ -36,7 +36,6 @@ const MEMBER_PARAM: Param = Param::from_pattern("/v1/members/{id}");
 /// The default lifetime of an invite: a working day and a night.
 const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
-#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![

@@ -37,6 +37,7 @@ const LOCATE_KEY_PATH: &str = "/v1/where/{bucket}/{*key}";
 /// The path of an empty key, which [`LOCATE_KEY_PATH`] does not match.
 const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![

@@ -46,6 +46,7 @@ const PARKED_PAGE_MAX: usize = 100;
 /// The size limit of a request body that lists ids: enough for 10,000 of them.
 const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![

@@ -71,6 +71,7 @@ const RUNS_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![

@@ -486,25 +486,18 @@ impl Manifest {
 
     /// Validates the rules that the cluster's control commands do not check themselves.
     fn check(&self) -> Result<(), String> {
-        let require = |holds: bool, path: &[&str], why: &str| {
-            if holds {
-                Ok(())
-            } else {
-                Err(self.error_at(path, why))
-            }
-        };
-        require(
+        self.require(
             !self.name.is_empty(),
             &["name"],
             "begin the file with a line such as name = \"metering\"",
         )?;
-        require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
+        self.require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self
                 .version
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
-        require(
+        self.require(
             is_version,
             &["version"],
             "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _",
@@ -512,7 +505,7 @@ impl Manifest {
 
         for (file, path) in self.files() {
             let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
-            require(
+            self.require(
                 is_inside,
                 &path,
                 "name a file below the app's directory, such as \"keys/factory.pem\"",
@@ -520,7 +513,7 @@ impl Manifest {
         }
 
         let require_declared = |bucket: &str, path: &[&str]| {
-            require(
+            self.require(
                 self.buckets.contains_key(bucket),
                 path,
                 &format!("declare the bucket too: [buckets.{bucket}]"),
@@ -531,13 +524,13 @@ impl Manifest {
             .keys()
             .try_for_each(|bucket| require_declared(bucket, &["indexes", bucket]))?;
         for (name, source) in &self.sources {
-            require(
+            self.require(
                 !source.bucket.is_empty(),
                 &["sources", name],
                 "missing field `bucket`",
             )?;
             require_declared(&source.bucket, &["sources", name, "bucket"])?;
-            require(
+            self.require(
                 source.secret.is_none(),
                 &["sources", name, "secret"],
                 no_secret,
@@ -549,7 +542,7 @@ impl Manifest {
                 .call
                 .as_ref()
                 .is_none_or(|call| call.contains("://") || export_of(call).is_some());
-            require(
+            self.require(
                 is_valid,
                 &["tasks", name, "call"],
                 "write app:EXPORT, or a URL",
@@ -559,8 +552,8 @@ impl Manifest {
             sink.buckets
                 .iter()
                 .try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
-            require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
-            require(
+            self.require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
+            self.require(
                 sink.authorization.is_none(),
                 &["sinks", name, "authorization"],
                 no_secret,
@@ -568,32 +561,39 @@ impl Manifest {
         }
 
         self.documents.keys().try_for_each(|name| {
-            require(
+            self.require(
                 check_bucket_name(name).is_ok(),
                 &["documents", name],
                 NAME_RULE,
             )
         })?;
-        require(
+        self.check_servers()?;
+        self.check_alarms()
+    }
+
+    fn check_servers(&self) -> Result<(), String> {
+        self.require(
             self.servers.len() <= SERVERS_MAX,
             &["servers"],
             &format!("an app has at most {SERVERS_MAX}"),
         )?;
         self.servers.keys().try_for_each(|name| {
-            require(
+            self.require(
                 check_bucket_name(name).is_ok(),
                 &["servers", name],
                 NAME_RULE,
             )
-        })?;
+        })
+    }
 
-        require(
+    fn check_alarms(&self) -> Result<(), String> {
+        self.require(
             self.alarms.len() <= ALARMS_MAX,
             &["alarms"],
             &format!("an app has at most {ALARMS_MAX}"),
         )?;
         for (name, Alarm { text, to_do }) in &self.alarms {
-            require(
+            self.require(
                 check_bucket_name(name).is_ok(),
                 &["alarms", name],
                 NAME_RULE,
@@ -601,7 +601,7 @@ impl Manifest {
             for (field, text) in [("text", text), ("to_do", to_do)] {
                 let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
                     && !text.contains(char::is_control);
-                require(
+                self.require(
                     is_line,
                     &["alarms", name, field],
                     "write one line of at most 500 bytes",
@@ -609,6 +609,15 @@ impl Manifest {
             }
         }
         Ok(())
+    }
+
+    /// Fails with the message `why` for the entry at `path`, unless the rule `holds`.
+    fn require(&self, holds: bool, path: &[&str], why: &str) -> Result<(), String> {
+        if holds {
+            Ok(())
+        } else {
+            Err(self.error_at(path, why))
+        }
     }
 }
 

@@ -66,25 +66,7 @@ impl<'p> Setup<'p> {
         // which has none.
         setup.state.sections.format = Level::NEWEST.format();
 
-        for (name, bucket) in &manifest.buckets {
-            let ttl = bucket
-                .ttl
-                .as_deref()
-                .filter(|_| !site.keeps_ttl(name, bucket));
-            setup.add_step(
-                &["buckets", name],
-                setup.bucket_command(name, bucket, site.bucket(name, bucket), ttl),
-            )?;
-            if let Some(wanted) = bucket
-                .partition_by
-                .filter(|by| state.check_partition_by(name, *by).is_err())
-            {
-                let by = wanted.name();
-                setup
-                    .notes
-                    .push(format!("bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"));
-            }
-        }
+        setup.add_buckets(state, &mut site)?;
         for (bucket, (name, index)) in manifest
             .indexes
             .iter()
@@ -129,24 +111,7 @@ impl<'p> Setup<'p> {
             setup.add_fleet(name, &site.fleet(name, fleet))?;
         }
 
-        for (name, source) in &manifest.sources {
-            let source = site.source(name, source);
-            let takes_over =
-                state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
-            let put = source.parse().and_then(|definition| {
-                if takes_over && definition.mode == Mode::Mirror {
-                    setup.notes.push(format!(
-                        "source `{name}` is a mirror, so it deletes the keys of bucket `{}` that its file lacks",
-                        source.bucket
-                    ));
-                }
-                Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
-            });
-            setup.add_step(
-                &["sources", name],
-                put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))),
-            )?;
-        }
+        setup.add_sources(state, &mut site)?;
 
         for (name, task) in &manifest.tasks {
             let put = |definition| TaskCommand::Put {
@@ -171,6 +136,51 @@ impl<'p> Setup<'p> {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
         }));
         Ok(setup)
+    }
+
+    fn add_buckets(&mut self, before: &State, site: &mut SiteValues<'_>) -> Result<(), String> {
+        for (name, bucket) in &self.package.manifest.buckets {
+            let ttl = bucket
+                .ttl
+                .as_deref()
+                .filter(|_| !site.keeps_ttl(name, bucket));
+            self.add_step(
+                &["buckets", name],
+                self.bucket_command(name, bucket, site.bucket(name, bucket), ttl),
+            )?;
+            if let Some(wanted) = bucket
+                .partition_by
+                .filter(|by| before.check_partition_by(name, *by).is_err())
+            {
+                let by = wanted.name();
+                self.notes.push(format!(
+                    "bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_sources(&mut self, before: &State, site: &mut SiteValues<'_>) -> Result<(), String> {
+        for (name, source) in &self.package.manifest.sources {
+            let source = site.source(name, source);
+            let takes_over =
+                before.source(name).is_err() && before.buckets.contains_key(&source.bucket);
+            let put = source.parse().and_then(|definition| {
+                if takes_over && definition.mode == Mode::Mirror {
+                    self.notes.push(format!(
+                        "source `{name}` is a mirror, so it deletes the keys of bucket `{}` that its file lacks",
+                        source.bucket
+                    ));
+                }
+                Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms: self.at_ms })
+            });
+            self.add_step(
+                &["sources", name],
+                put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))),
+            )?;
+        }
+        Ok(())
     }
 
     fn warn_of_reused_buckets(&mut self, before: &State) {

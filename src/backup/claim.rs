@@ -128,33 +128,7 @@ impl Claim {
                     .map(|_| claim);
             }
             Start::Again(earlier) => earlier,
-            Start::New => {
-                let create = Command::PutBucket {
-                    name: marker.clone(),
-                    definition: Definition::default(),
-                };
-                if backups
-                    .control
-                    .submit_with_record(
-                        caller,
-                        AuditAction::Internal,
-                        "prepares a restore".to_owned(),
-                        create,
-                    )
-                    .await?
-                    != Applied::Made
-                {
-                    return Err(refusal_error(
-                        "the same restore has just been started elsewhere",
-                    ));
-                }
-                Unfinished {
-                    marker: marker.clone(),
-                    attempt: None,
-                    closed: BTreeSet::new(),
-                    opened_from: None,
-                }
-            }
+            Start::New => create_marker(backups, caller, &marker).await?,
         };
         claim.leftovers.extend(
             earlier
@@ -516,4 +490,38 @@ async fn plan(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Creates the marker bucket of a new restore, and returns its record, which closes nothing yet.
+async fn create_marker(
+    backups: &Backups,
+    caller: &Caller,
+    marker: &str,
+) -> Result<Unfinished, NodeError> {
+    let create = Command::PutBucket {
+        name: marker.to_owned(),
+        definition: Definition::default(),
+    };
+    if backups
+        .control
+        .submit_with_record(
+            caller,
+            AuditAction::Internal,
+            "prepares a restore".to_owned(),
+            create,
+        )
+        .await?
+        != Applied::Made
+    {
+        return Err(refusal_error(
+            "the same restore has just been started elsewhere",
+        ));
+    }
+
+    Ok(Unfinished {
+        marker: marker.to_owned(),
+        attempt: None,
+        closed: BTreeSet::new(),
+        opened_from: None,
+    })
 }

@@ -295,17 +295,7 @@ impl Backups {
         // Catch up to include the latest buckets and users, and audit the caller. Without a
         // majority the backup still runs.
         if self.control.group.catch_up().await.is_ok() {
-            let omissions: String = without
-                .iter()
-                .map(|name| format!(", without bucket `{name}`"))
-                .collect();
-            self.control
-                .record_audit(
-                    caller,
-                    AuditAction::Inspect,
-                    format!("makes a backup{omissions}"),
-                )
-                .await?;
+            self.audit_backup(caller, &without).await?;
         }
 
         let at_ms = self.cluster.time_ms();
@@ -346,62 +336,30 @@ impl Backups {
         let pace = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let rows_of = |bucket| {
+            let rows_of = |bucket: &Bucket| {
                 export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
             };
             let mut saved =
                 save_documents(writer, &documents, &state.sections.documents, &to).await;
-            for planned @ PlannedBucket {
-                bucket,
-                head: BucketHeader { name, left_out, .. },
-                ..
-            } in &buckets
-            {
-                let Ok(mut writer) = saved else { break };
-                let head = Part::Bucket(planned.head.clone());
-                if *left_out {
-                    saved = writer
-                        .write_part(&head)
-                        .map(|()| writer)
-                        .map_err(backup_io_error);
-                    continue;
-                }
-
-                let row_weight = planned.row_weight();
+            for planned in &buckets {
+                let Ok(writer) = saved else { break };
                 let output = Output {
                     to: &to,
                     pace: &pace,
                     has_values: &has_values,
                     job: &job,
-                    row_weight,
+                    row_weight: planned.row_weight(),
                 };
-                let stamp_floor = Some(state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
-                saved = if bucket.definition.kind == Kind::File {
-                    Box::pin(file_buckets::save(
-                        writer,
-                        head,
-                        &files,
-                        snapshot.as_ref(),
-                        (name, bucket.id),
-                        &output,
-                    ))
-                    .await
-                } else {
-                    save_bucket(writer, head, rows_of(bucket), stamp_floor, &output).await
-                };
-                if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
-                    let Ok(writer) = saved else { break };
-                    let head = Part::Refused {
-                        register: name.clone(),
-                    };
-                    saved = save_bucket(writer, head, rows_of(refused), None, &output).await;
-                }
-                if let Some(archives) = state.archives_of(bucket.id) {
-                    let Ok(writer) = saved else { break };
-                    saved =
-                        save_bucket(writer, Part::Archives {}, rows_of(archives), None, &output)
-                            .await;
-                }
+                saved = save_planned_bucket(
+                    writer,
+                    planned,
+                    &state,
+                    &files,
+                    snapshot.as_ref(),
+                    rows_of,
+                    &output,
+                )
+                .await;
             }
 
             let walks = saved::walks(&state, snapshot.as_ref());
@@ -417,6 +375,25 @@ impl Backups {
             let _gone = to.send(last).await;
         });
         Ok(backup)
+    }
+
+    async fn audit_backup(
+        &self,
+        caller: &Caller,
+        without: &BTreeSet<String>,
+    ) -> Result<(), NodeError> {
+        let omissions: String = without
+            .iter()
+            .map(|name| format!(", without bucket `{name}`"))
+            .collect();
+        self.control
+            .record_audit(
+                caller,
+                AuditAction::Inspect,
+                format!("makes a backup{omissions}"),
+            )
+            .await?;
+        Ok(())
     }
 }
 
@@ -457,6 +434,52 @@ impl Output<'_> {
         self.pace.pause_if_busy(took).await;
         Ok(writer)
     }
+}
+
+/// Writes a bucket, followed by its refused rows and its archives if it has any. Of a bucket that
+/// is left out, writes only the header.
+async fn save_planned_bucket(
+    mut writer: Writer,
+    planned: &PlannedBucket,
+    state: &State,
+    files: &Arc<Files>,
+    snapshot: Option<&Arc<Snapshot>>,
+    rows_of: impl Fn(&Bucket) -> Lines,
+    output: &Output<'_>,
+) -> Result<Writer, NodeError> {
+    let bucket = &planned.bucket;
+    let BucketHeader { name, left_out, .. } = &planned.head;
+    let head = Part::Bucket(planned.head.clone());
+    if *left_out {
+        writer.write_part(&head).map_err(backup_io_error)?;
+        return Ok(writer);
+    }
+
+    let stamp_floor = Some(state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
+    writer = if bucket.definition.kind == Kind::File {
+        Box::pin(file_buckets::save(
+            writer,
+            head,
+            files,
+            snapshot,
+            (name, bucket.id),
+            output,
+        ))
+        .await?
+    } else {
+        save_bucket(writer, head, rows_of(bucket), stamp_floor, output).await?
+    };
+
+    if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
+        let head = Part::Refused {
+            register: name.clone(),
+        };
+        writer = save_bucket(writer, head, rows_of(refused), None, output).await?;
+    }
+    if let Some(archives) = state.archives_of(bucket.id) {
+        writer = save_bucket(writer, Part::Archives {}, rows_of(archives), None, output).await?;
+    }
+    Ok(writer)
 }
 
 /// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's

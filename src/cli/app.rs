@@ -149,49 +149,12 @@ pub async fn run(
             yes,
             no_rollback,
         } => {
-            let client = client()?;
-            let package = read_package(file)?;
-            let planned = send_package(&client, Method::POST, "/v1/app/plan", &package).await?;
-            if *plan || !as_json {
-                output::answer(&planned, as_json, print_plan)?;
-            }
-            if *plan {
-                return Ok(());
-            }
-
-            let Plan {
-                revision,
-                changes,
-                notes: known,
-                ..
-            } = read(&planned)?;
-            if !yes && !changes.is_empty() {
-                prompt::confirm("Apply this package?", "yes")?;
-            }
-
-            let applied = send_package(
-                &client,
-                Method::PUT,
-                &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"),
-                &package,
-            )
-            .await?;
-            output::answer(
-                &applied,
-                as_json,
-                |Plan {
-                     name,
-                     version,
-                     notes,
-                     ..
-                 }| {
-                    notes
-                        .iter()
-                        .filter(|note| !known.contains(note))
-                        .for_each(output::line);
-                    output::line(format_args!("{name} {version} is in force"));
-                },
-            )
+            let flags = ApplyFlags {
+                plan: *plan,
+                yes: *yes,
+                no_rollback: *no_rollback,
+            };
+            apply(&client()?, file, flags, as_json).await
         }
         AppCommand::Status | AppCommand::Show { object: None } => output::answer(
             &client()?.ask(Method::GET, "/v1/app").await?,
@@ -240,6 +203,64 @@ pub async fn run(
             Ok(())
         }
     }
+}
+
+/// The flags of [`AppCommand::Apply`].
+struct ApplyFlags {
+    plan: bool,
+    yes: bool,
+    no_rollback: bool,
+}
+
+/// Shows the plan for the package in `file`, asks for confirmation, and applies the package.
+async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -> Done {
+    let ApplyFlags {
+        plan,
+        yes,
+        no_rollback,
+    } = flags;
+    let package = read_package(file)?;
+    let planned = send_package(client, Method::POST, "/v1/app/plan", &package).await?;
+    if plan || !as_json {
+        output::answer(&planned, as_json, print_plan)?;
+    }
+    if plan {
+        return Ok(());
+    }
+
+    let Plan {
+        revision,
+        changes,
+        notes: known,
+        ..
+    } = read(&planned)?;
+    if !yes && !changes.is_empty() {
+        prompt::confirm("Apply this package?", "yes")?;
+    }
+
+    let applied = send_package(
+        client,
+        Method::PUT,
+        &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"),
+        &package,
+    )
+    .await?;
+    output::answer(
+        &applied,
+        as_json,
+        |Plan {
+             name,
+             version,
+             notes,
+             ..
+         }| {
+            notes
+                .iter()
+                .filter(|note| !known.contains(note))
+                .for_each(output::line);
+            output::line(format_args!("{name} {version} is in force"));
+        },
+    )
 }
 
 fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {

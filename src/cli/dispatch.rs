@@ -32,10 +32,6 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
         .map(|()| Exit::Ok.code())
 }
 
-#[expect(
-    clippy::too_many_lines,
-    reason = "a table, and a match so that no command lacks its row"
-)]
 async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     let as_json = arguments.global.json;
     let client = || connect::connect(&arguments.global, &RunArguments::default().load()?);

@@ -254,9 +254,56 @@ impl StatusReporter {
     /// The text of `/metrics`.
     pub fn metrics(&self) -> String {
         let status = self.view();
+        let mut gauges = self.node_gauges(&status);
+
+        let state = self.control.state();
+        let members = || {
+            state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| state.member(*node).is_some())
+        };
+        let up = members()
+            .filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node))
+            .count();
+        gauges.extend([
+            gauge(
+                "ringfort_members",
+                "Machines of the cluster.",
+                members().count() as u64,
+            ),
+            gauge(
+                "ringfort_members_up",
+                "Those that are up, as this one sees it.",
+                up as u64,
+            ),
+            gauge(
+                "ringfort_connections",
+                "Open connections of clients.",
+                self.permits.connections_now() as u64,
+            ),
+            self.permits.shares.gauge(),
+        ]);
+        gauges.extend(
+            self.subsystems
+                .iter()
+                .flat_map(|subsystem| subsystem.gauges()),
+        );
+        let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
+        [
+            self.telemetry.prometheus_metrics(&gauges),
+            self.refusals.render_prometheus(),
+            by_code(&status.alarms),
+            process,
+        ]
+        .concat()
+    }
+
+    /// Returns the gauges of this node's storage, alarms and process.
+    fn node_gauges(&self, status: &Status) -> Vec<Gauge> {
         let busy_us = self.store.journal().stats().busy_ns.load(Ordering::Relaxed) / 1000;
-        let gauge = |name, help, value| Gauge { name, help, value };
-        let mut gauges = vec![
+        vec![
             gauge(
                 "ringfort_journal_records_total",
                 "Records made durable.",
@@ -317,50 +364,12 @@ impl StatusReporter {
                 "Seconds since the process began to serve.",
                 status.uptime_s,
             ),
-        ];
-        let state = self.control.state();
-        let members = || {
-            state
-                .members
-                .keys()
-                .copied()
-                .filter(|node| state.member(*node).is_some())
-        };
-        let up = members()
-            .filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node))
-            .count();
-        gauges.extend([
-            gauge(
-                "ringfort_members",
-                "Machines of the cluster.",
-                members().count() as u64,
-            ),
-            gauge(
-                "ringfort_members_up",
-                "Those that are up, as this one sees it.",
-                up as u64,
-            ),
-            gauge(
-                "ringfort_connections",
-                "Open connections of clients.",
-                self.permits.connections_now() as u64,
-            ),
-            self.permits.shares.gauge(),
-        ]);
-        gauges.extend(
-            self.subsystems
-                .iter()
-                .flat_map(|subsystem| subsystem.gauges()),
-        );
-        let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
-        [
-            self.telemetry.prometheus_metrics(&gauges),
-            self.refusals.render_prometheus(),
-            by_code(&status.alarms),
-            process,
         ]
-        .concat()
     }
+}
+
+fn gauge(name: &'static str, help: &'static str, value: u64) -> Gauge {
+    Gauge { name, help, value }
 }
 
 /// Every code has a row, so that a rule can tell a cleared alarm from a misspelt one.

@@ -192,14 +192,6 @@ impl Trials {
     }
 
     async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
-        let missing = |key: &str| format!("`{key}` is not set");
-        let listed = |items: &[String]| {
-            if items.is_empty() {
-                "nothing".to_owned()
-            } else {
-                items.join(", ")
-            }
-        };
         let contacts_server = [
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
@@ -223,24 +215,7 @@ impl Trials {
                     )
                     .await
             }
-            "mail" => {
-                let mail = settings
-                    .mail
-                    .as_ref()
-                    .ok_or_else(|| missing("mail_server"))?;
-                let mut alarms = mail
-                    .of_alarms
-                    .iter()
-                    .filter_map(|item| Some(item.split_once('=')?.0.trim()));
-                if let Some(name) =
-                    alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name))
-                {
-                    return Err(format!(
-                        "`mail_alarms` names `{name}`, which is no alarm of the app"
-                    ));
-                }
-                self.outbox.test(mail, &self.cluster.who.name).await
-            }
+            "mail" => self.try_mail(settings).await,
             "support" => support(settings).await,
             // The relay has accepted the login, which ends a pause of mail.
             "hub" if settings.hub.mail_to.is_some() => hub(settings)
@@ -285,31 +260,64 @@ impl Trials {
                 "it allows web pages of {}",
                 listed(&settings.cors_origins)
             )),
-            _ => {
-                let dir = settings.import_dir.clone();
-                let read = move || {
-                    Ok(dir
-                        .map(|dir| std::fs::read_dir(&dir).map(|_| dir))
-                        .transpose())
-                };
-                let dir = worker::block("trying a setting", read)
-                    .await
-                    .map_err(|error| error.to_string())?;
-                let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
-                let files = dir.map_or_else(
-                    || "no files".to_owned(),
-                    |dir| format!("files in {}", dir.display()),
-                );
-                let others = if settings.may_call.is_empty() {
-                    "no other".to_owned()
-                } else {
-                    listed(&settings.may_call)
-                };
-                Ok(format!(
-                    "jobs may call this machine and {others}, and may import {files}"
-                ))
-            }
+            _ => try_job_access(settings).await,
         }
+    }
+
+    async fn try_mail(&self, settings: &Settings) -> Result<String, String> {
+        let mail = settings
+            .mail
+            .as_ref()
+            .ok_or_else(|| missing("mail_server"))?;
+        let mut alarms = mail
+            .of_alarms
+            .iter()
+            .filter_map(|item| Some(item.split_once('=')?.0.trim()));
+        if let Some(name) = alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name)) {
+            return Err(format!(
+                "`mail_alarms` names `{name}`, which is no alarm of the app"
+            ));
+        }
+        self.outbox.test(mail, &self.cluster.who.name).await
+    }
+}
+
+/// Checks that `import_dir` can be read, and describes what jobs may call and import.
+async fn try_job_access(settings: &Settings) -> Result<String, String> {
+    let dir = settings.import_dir.clone();
+    let read = move || {
+        Ok(dir
+            .map(|dir| std::fs::read_dir(&dir).map(|_| dir))
+            .transpose())
+    };
+    let dir = worker::block("trying a setting", read)
+        .await
+        .map_err(|error| error.to_string())?;
+    let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
+
+    let files = dir.map_or_else(
+        || "no files".to_owned(),
+        |dir| format!("files in {}", dir.display()),
+    );
+    let others = if settings.may_call.is_empty() {
+        "no other".to_owned()
+    } else {
+        listed(&settings.may_call)
+    };
+    Ok(format!(
+        "jobs may call this machine and {others}, and may import {files}"
+    ))
+}
+
+fn missing(key: &str) -> String {
+    format!("`{key}` is not set")
+}
+
+fn listed(items: &[String]) -> String {
+    if items.is_empty() {
+        "nothing".to_owned()
+    } else {
+        items.join(", ")
     }
 }
 

@@ -295,6 +295,7 @@ fn field_at_fault(error: &NodeError) -> Option<&str> {
 }
 
 impl Problem {
+    #[expect(clippy::too_many_lines, reason = "a table")]
     fn of_error(error: NodeError) -> Self {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());

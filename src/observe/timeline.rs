@@ -560,7 +560,6 @@ fn rules(effect: &Entry) -> Vec<Rule> {
 }
 
 /// The possible causes of a raised alarm: first events, then the alarms of [`Code::follows_from`].
-#[expect(clippy::too_many_lines, reason = "a list: one line for each alarm")]
 fn rules_for_raised(code: Code) -> Vec<Rule> {
     let mut rules = match code {
         Code::CrashLoop => vec![Rule::on_same_node(Kind::Crash)],

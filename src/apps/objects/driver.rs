@@ -434,33 +434,11 @@ impl Objects {
             .confirm_failure(object, call, turn, outcome, just_read)
             .await?;
 
-        let result = match outcome.map(http::Response::into_body) {
-            Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
-            Ok(json) => self.parse_change(call, &json, time),
-            Err(CallError::Store { .. }) if input.now.is_none() => {
-                Err(unavailable(NodeError::ClockDisputed))
-            }
-            Err(CallError::Failed(why)) => Ok(Err(why)),
-            // Record this as a failure in the row, so that the timer backs off. Otherwise it would
-            // stay due and starve other timers.
-            Err(CallError::Store { status: 503 })
-                if *trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
-            {
-                Ok(Err(
-                    "it could not reach its data during a restore".to_owned()
-                ))
-            }
-            Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
-            Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
-            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
-            Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
-            Err(CallError::Interrupted | CallError::Unknown) => {
-                Err(unavailable("the app's process ended"))
-            }
-        };
-        result
-            .inspect(|change| record_puts(object, &export, change))
-            .map(Some)
+        let change = self.interpret_outcome(call, outcome, &input, time)?;
+        if let Some(change) = &change {
+            record_puts(object, &export, change);
+        }
+        Ok(change)
     }
 
     /// Checks whether a speculative method failed on the current row. Leaves that row in
@@ -483,6 +461,41 @@ impl Objects {
             Some(version) if is_current => version.confirm_failure(*failure),
             _ => CallError::Deferred,
         }))
+    }
+
+    /// Converts the engine's outcome of a method into the result of [`Self::run_method`].
+    fn interpret_outcome(
+        &self,
+        call: &ObjectCall,
+        outcome: Outcome,
+        input: &Input<'_>,
+        time: ClusterTime,
+    ) -> Result<Option<Result<Change, String>>, ObjectError> {
+        let result = match outcome.map(http::Response::into_body) {
+            Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
+            Ok(json) => self.parse_change(call, &json, time),
+            Err(CallError::Store { .. }) if input.now.is_none() => {
+                Err(unavailable(NodeError::ClockDisputed))
+            }
+            Err(CallError::Failed(why)) => Ok(Err(why)),
+            // Record this as a failure in the row, so that the timer backs off. Otherwise it would
+            // stay due and starve other timers.
+            Err(CallError::Store { status: 503 })
+                if call.trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
+            {
+                Ok(Err(
+                    "it could not reach its data during a restore".to_owned()
+                ))
+            }
+            Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
+            Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
+            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
+            Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
+            Err(CallError::Interrupted | CallError::Unknown) => {
+                Err(unavailable("the app's process ended"))
+            }
+        };
+        result.map(Some)
     }
 
     /// Parses a method's output, and prepares its jobs. The inner error means that the output is

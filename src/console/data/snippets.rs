@@ -165,39 +165,44 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
                 "os.Getenv(\"KEY_URL\")",
             ),
         ),
-        if tls {
-            snippet(
-                "rust",
-                "Rust",
-                "Rust 1.85 or newer, and `cargo add ureq@3 --features platform-verifier`",
-                fill(
-                    include_str!("../../../templates/snippets/read_tls.rs"),
-                    "&std::env::var(\"KEY_URL\")?",
-                ),
-                fill(
-                    include_str!("../../../templates/snippets/write_tls.rs"),
-                    "&std::env::var(\"KEY_URL\")?",
-                ),
-            )
-        } else {
-            snippet(
-                "rust",
-                "Rust",
-                "Rust 1.85 or newer, nothing else",
-                fill(
-                    include_str!("../../../templates/snippets/read.rs"),
-                    "std::env::var(\"KEY_URL\")?",
-                ),
-                fill(
-                    include_str!("../../../templates/snippets/write.rs"),
-                    "std::env::var(\"KEY_URL\")?",
-                ),
-            )
-        },
+        rust_snippet(&address, tls),
     ];
     Snippets {
         export: address.export(),
         programs,
+    }
+}
+
+/// Returns the Rust programs. They need a crate for TLS, because the standard library has none.
+fn rust_snippet(address: &Address, tls: bool) -> Snippet {
+    if tls {
+        Snippet {
+            id: "rust",
+            language: "Rust",
+            needs: "Rust 1.85 or newer, and `cargo add ureq@3 --features platform-verifier`",
+            read: address.fill(
+                include_str!("../../../templates/snippets/read_tls.rs"),
+                "&std::env::var(\"KEY_URL\")?",
+            ),
+            write: address.fill(
+                include_str!("../../../templates/snippets/write_tls.rs"),
+                "&std::env::var(\"KEY_URL\")?",
+            ),
+        }
+    } else {
+        Snippet {
+            id: "rust",
+            language: "Rust",
+            needs: "Rust 1.85 or newer, nothing else",
+            read: address.fill(
+                include_str!("../../../templates/snippets/read.rs"),
+                "std::env::var(\"KEY_URL\")?",
+            ),
+            write: address.fill(
+                include_str!("../../../templates/snippets/write.rs"),
+                "std::env::var(\"KEY_URL\")?",
+            ),
+        }
     }
 }
 

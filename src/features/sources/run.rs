@@ -171,29 +171,7 @@ impl Sources {
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.set_columns(columns.as_deref());
         run.took_ms = time::millis(began.elapsed());
-        self.tries.fetch_add(1, Ordering::Relaxed);
-        self.rows_written.fetch_add(
-            run.counts.added + run.counts.changed + run.counts.removed,
-            Ordering::Relaxed,
-        );
-        let Counts {
-            added,
-            changed,
-            removed,
-            unchanged,
-            rejected,
-        } = run.counts;
-        for (result, count) in [
-            ("stored", added + changed),
-            ("removed", removed),
-            ("unchanged", unchanged),
-            ("rejected", rejected),
-        ] {
-            self.outcomes.add(
-                &outcomes::Outcome::new("rows", ("source", name), result),
-                count,
-            );
-        }
+        self.record_metrics(name, run.counts);
         let outcome = run.outcome();
         let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
         let end = End::new(outcome, &run.note(), self.cluster.time_ms());
@@ -220,6 +198,34 @@ impl Sources {
                 Ok(_) | Err(NodeError::Control(_)) => return Some(outcome),
                 Err(_not_now) => tokio::time::sleep(TASK_POLL).await,
             }
+        }
+    }
+
+    /// Counts a finished try of the source `name`, and its rows.
+    fn record_metrics(&self, name: &str, counts: Counts) {
+        self.tries.fetch_add(1, Ordering::Relaxed);
+        self.rows_written.fetch_add(
+            counts.added + counts.changed + counts.removed,
+            Ordering::Relaxed,
+        );
+
+        let Counts {
+            added,
+            changed,
+            removed,
+            unchanged,
+            rejected,
+        } = counts;
+        for (result, count) in [
+            ("stored", added + changed),
+            ("removed", removed),
+            ("unchanged", unchanged),
+            ("rejected", rejected),
+        ] {
+            self.outcomes.add(
+                &outcomes::Outcome::new("rows", ("source", name), result),
+                count,
+            );
         }
     }
 }

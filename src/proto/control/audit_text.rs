@@ -173,6 +173,7 @@ impl Command {
 }
 
 impl Change {
+    #[expect(clippy::too_many_lines, reason = "a table")]
     pub(super) fn in_words(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {
             Self::Invite {

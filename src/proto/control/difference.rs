@@ -9,7 +9,7 @@ use crate::access::scope;
 use crate::change_log::sink::{self, SinkCommand};
 use crate::kv::bucket;
 use crate::sources;
-use crate::sources::state::SourceCommand;
+use crate::sources::state::{Put, SourceCommand};
 use crate::tasks::definition::Definition;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::units::short_duration;
@@ -99,50 +99,13 @@ impl Command {
             ),
             Self::Source(
                 SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
-            ) => {
-                let (old, task) = state.source(name).ok()?;
-                let subject = format!(
-                    "source `{name}`{}",
-                    if put.secret.is_some() {
-                        " and its secret"
-                    } else {
-                        ""
-                    }
-                );
-                // The query may be a secret.
-                let differs_unseen = old.definition.from != put.definition.from
-                    && old.definition.public_from() == put.definition.public_from();
-                let note = if differs_unseen {
-                    " (the query changes)"
-                } else {
-                    ""
-                };
-                (
-                    subject,
-                    of_source(&old.definition, &task.definition, ""),
-                    of_source(&put.definition, &put.task, note),
-                )
-            }
+            ) => compare_source(state, name, put)?,
             Self::Sink(SinkCommand::Put {
                 name,
                 buckets,
                 definition,
                 ..
-            }) => {
-                let old = state.sections.sinks.by_name.get(name)?;
-                let before = of_sink(&old.definition, old.feeds.keys().cloned().collect(), "");
-                let has_same_path = old.definition.path_and_query() == definition.path_and_query();
-                let path_note = if has_same_path {
-                    ""
-                } else {
-                    " (the path changes)"
-                };
-                (
-                    format!("sink `{name}`"),
-                    before,
-                    of_sink(definition, buckets.clone(), path_note),
-                )
-            }
+            }) => compare_sink(state, name, buckets, definition)?,
             Self::Cluster(Change::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| {
@@ -161,6 +124,54 @@ impl Command {
             _ => return None,
         })
     }
+}
+
+fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Fields, Fields)> {
+    let (old, task) = state.source(name).ok()?;
+    let subject = format!(
+        "source `{name}`{}",
+        if put.secret.is_some() {
+            " and its secret"
+        } else {
+            ""
+        }
+    );
+    // The query may be a secret.
+    let differs_unseen = old.definition.from != put.definition.from
+        && old.definition.public_from() == put.definition.public_from();
+    let note = if differs_unseen {
+        " (the query changes)"
+    } else {
+        ""
+    };
+
+    Some((
+        subject,
+        of_source(&old.definition, &task.definition, ""),
+        of_source(&put.definition, &put.task, note),
+    ))
+}
+
+fn compare_sink(
+    state: &State,
+    name: &str,
+    buckets: &[String],
+    definition: &sink::Definition,
+) -> Option<(String, Fields, Fields)> {
+    let old = state.sections.sinks.by_name.get(name)?;
+    let before = of_sink(&old.definition, old.feeds.keys().cloned().collect(), "");
+    let has_same_path = old.definition.path_and_query() == definition.path_and_query();
+    let path_note = if has_same_path {
+        ""
+    } else {
+        " (the path changes)"
+    };
+
+    Some((
+        format!("sink `{name}`"),
+        before,
+        of_sink(definition, buckets.to_vec(), path_note),
+    ))
 }
 
 fn of_bucket(it: &bucket::Definition) -> Fields {

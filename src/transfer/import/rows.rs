@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::import::body::Body;
 use crate::import::columns::{KeyPart, ROW_NUMBER};
-use crate::import::layout::{SKIP_ADVICE, Sample};
+use crate::import::layout::{Layout, SKIP_ADVICE, Sample};
 use crate::import::table::{CsvReader, Fields};
 use crate::import::text::{Encoding, TextReader, ZIP_MAGIC, content_error};
 use crate::import::values::JsonSplitter;
@@ -384,22 +384,7 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         )));
     }
 
-    let name = |name: &str| {
-        if has_bom {
-            displayed_text(name)
-        } else {
-            name.to_owned()
-        }
-    };
-    let unnamed = layout.lacks_first_name.then(String::new);
-    let mut columns: Vec<String> = unnamed
-        .into_iter()
-        .chain(table.fields().iter().skip(layout.margin).map(name))
-        .collect();
-    // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
-    while columns.last().is_some_and(String::is_empty) {
-        columns.pop();
-    }
+    let mut columns = column_names(table.fields(), &layout, has_bom);
 
     let mut notes = Vec::new();
     if layout.title_lines + comments > 0 {
@@ -450,6 +435,28 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         ),
         header,
     })
+}
+
+/// Returns the names in the header row, without the empty columns on either side of the table.
+fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> {
+    let name = |name: &str| {
+        if has_bom {
+            displayed_text(name)
+        } else {
+            name.to_owned()
+        }
+    };
+    let unnamed = layout.lacks_first_name.then(String::new);
+    let mut columns: Vec<String> = unnamed
+        .into_iter()
+        .chain(header.iter().skip(layout.margin).map(name))
+        .collect();
+
+    // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
+    while columns.last().is_some_and(String::is_empty) {
+        columns.pop();
+    }
+    columns
 }
 
 /// Opens a table whose first row, at `line`, is data. `names` are its columns, separated by commas.

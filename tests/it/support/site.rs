@@ -113,21 +113,8 @@ pub async fn a_late_parcel_is_read_again() {
         .unwrap()
         .dial
         .secret;
-    let say = async |secret: &str, cluster, body: Call| {
-        let frame = Frame {
-            cluster: ringfort::base::id::ClusterId(cluster),
-            level: Default::default(),
-            body,
-        };
-        call(
-            &support::client(&url, Some(secret)),
-            "POST",
-            exchange::PATH,
-            &[],
-            frame.encode(),
-        )
-        .await
-    };
+    let say =
+        async |secret: &str, cluster, body: Call| send_call(&url, secret, cluster, body).await;
     let reply = async |body| {
         Frame::<exchange::Reply>::decode(&say("lasting", 2, body).await.body)
             .unwrap()
@@ -151,30 +138,7 @@ pub async fn a_late_parcel_is_read_again() {
     assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
     assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
     assert_eq!(say("lasting", 2, read("private")).await.status, 403);
-    assert_eq!(
-        call(
-            &support::client(&url, Some("lasting")),
-            "GET",
-            "/v1/kv/orders/k",
-            &[],
-            ""
-        )
-        .await
-        .status,
-        401
-    );
-    assert_eq!(
-        call(
-            &support::client(&url, Some("lasting")),
-            "POST",
-            exchange::PATH,
-            &[],
-            "x"
-        )
-        .await
-        .status,
-        422
-    );
+    assert_only_frames_are_accepted(&url, "lasting").await;
     reply(Call::Beat(exchange::Report {
         skew_ms: 60_000,
         ..Default::default()
@@ -217,5 +181,50 @@ pub async fn a_late_parcel_is_read_again() {
             ask(&office, "GET", "kv/orders/k", Value::Null).await.status
         ),
         (1, 404)
+    );
+}
+
+/// Sends a call to the node at `url` as the site `cluster` would.
+async fn send_call(url: &str, secret: &str, cluster: u128, body: Call) -> Reply {
+    let frame = Frame {
+        cluster: ringfort::base::id::ClusterId(cluster),
+        level: Default::default(),
+        body,
+    };
+    call(
+        &support::client(url, Some(secret)),
+        "POST",
+        exchange::PATH,
+        &[],
+        frame.encode(),
+    )
+    .await
+}
+
+/// Checks that a site's secret neither opens the key-value API nor lets a malformed frame through.
+async fn assert_only_frames_are_accepted(url: &str, secret: &str) {
+    assert_eq!(
+        call(
+            &support::client(url, Some(secret)),
+            "GET",
+            "/v1/kv/orders/k",
+            &[],
+            ""
+        )
+        .await
+        .status,
+        401
+    );
+    assert_eq!(
+        call(
+            &support::client(url, Some(secret)),
+            "POST",
+            exchange::PATH,
+            &[],
+            "x"
+        )
+        .await
+        .status,
+        422
     );
 }

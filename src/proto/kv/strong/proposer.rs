@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Rules;
-use super::cell::{Ballot, Cell};
+use super::cell::{Ballot, Cell, State};
 use super::operation::{Keeping, Operation, Outcome, Past, Request, Surroundings};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
@@ -331,37 +331,7 @@ impl<T> Proposer<T> {
             .iter()
             .any(|waiting| !waiting.request.is_untried());
         let found = has_retries.then(|| state.clone());
-        let mut is_changed = false;
-
-        // A request that came with a higher ballot waits: that one could still take effect after
-        // this proposal.
-        let ready = self.queue.iter_mut().filter(|waiting| {
-            waiting
-                .request
-                .tried
-                .iter()
-                .all(|(tried, _)| *tried < ballot)
-        });
-        let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
-        // None has been answered, so every order is linearizable. In the order of arrival the
-        // nearest client would win every compare-and-set. Reads come last, so that their clients
-        // get the newest value. An undone take comes first, before any other step can judge its
-        // lease.
-        batch.sort_by_cached_key(
-            |(
-                nth,
-                Waiting {
-                    request: Request { operation, .. },
-                    ..
-                },
-            )| {
-                (
-                    *operation == Operation::Read,
-                    !operation.undoes_a_take(),
-                    draw(ballot, *nth),
-                )
-            },
-        );
+        let batch = select_batch(&mut self.queue, ballot);
 
         // Both clocks were read before the first round. By that time, an idempotency key that a
         // rival has stored since would seem to come from a clock that was far ahead, and be
@@ -370,47 +340,7 @@ impl<T> Proposer<T> {
         around.time.now_ms += now_ms.saturating_sub(*began_ms);
         keeping.memory.now_ms += now_ms.saturating_sub(*began_ms);
 
-        // Versions rise in the order in which they take effect, because a sink's receiver keeps the
-        // highest.
-        for (
-            nth,
-            (
-                _,
-                Waiting {
-                    request, proposed, ..
-                },
-            ),
-        ) in (0..).zip(batch)
-        {
-            let dot = Dot {
-                counter: version.dot.counter + nth,
-                ..version.dot
-            };
-            let (outcome, changes) = match found
-                .as_ref()
-                .map_or(Past::NoEffect, |found| found.past_of(request))
-            {
-                Past::NoEffect => state.apply(
-                    &request.operation,
-                    Ballot { dot, ..version },
-                    keeping,
-                    around,
-                ),
-                Past::TookEffect(outcome) => (outcome, true),
-                Past::Unknown => {
-                    *proposed = Some(End::Unknown);
-                    continue;
-                }
-            };
-            is_changed |= changes;
-            // The state remembers only this node's last proposal, which would hide what became of
-            // an earlier try.
-            if changes || !request.is_untried() {
-                request.tried.push((version, outcome.clone()));
-            }
-            *proposed = Some(End::Done(outcome));
-        }
-
+        let is_changed = apply_batch(&mut state, batch, found.as_ref(), version, keeping, around);
         if is_changed {
             state.note(version, keeping);
         } else if (if *skips_prepare {
@@ -552,6 +482,100 @@ impl<T> Proposer<T> {
     pub fn poll_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
     }
+}
+
+/// Selects the requests for the proposal with `ballot`, in the order in which to apply them. Each
+/// comes with its rank in the order of arrival.
+fn select_batch<T>(
+    queue: &mut VecDeque<Waiting<T>>,
+    ballot: Ballot,
+) -> Vec<(u64, &mut Waiting<T>)> {
+    // A request that came with a higher ballot waits: that one could still take effect after
+    // this proposal.
+    let ready = queue.iter_mut().filter(|waiting| {
+        waiting
+            .request
+            .tried
+            .iter()
+            .all(|(tried, _)| *tried < ballot)
+    });
+    let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
+
+    // None has been answered, so every order is linearizable. In the order of arrival the
+    // nearest client would win every compare-and-set. Reads come last, so that their clients
+    // get the newest value. An undone take comes first, before any other step can judge its
+    // lease.
+    batch.sort_by_cached_key(
+        |(
+            nth,
+            Waiting {
+                request: Request { operation, .. },
+                ..
+            },
+        )| {
+            (
+                *operation == Operation::Read,
+                !operation.undoes_a_take(),
+                draw(ballot, *nth),
+            )
+        },
+    );
+    batch
+}
+
+/// Applies `batch` to `state`, and records how each request ends if the proposal is accepted.
+/// `found` is the state before the batch, which shows what became of earlier tries. Returns whether
+/// any request has taken effect, now or in an earlier try.
+fn apply_batch<T>(
+    state: &mut State,
+    batch: Vec<(u64, &mut Waiting<T>)>,
+    found: Option<&State>,
+    version: Ballot,
+    keeping: Keeping,
+    around: Surroundings,
+) -> bool {
+    let mut is_changed = false;
+
+    // Versions rise in the order in which they take effect, because a sink's receiver keeps the
+    // highest.
+    for (
+        nth,
+        (
+            _,
+            Waiting {
+                request, proposed, ..
+            },
+        ),
+    ) in (0..).zip(batch)
+    {
+        let dot = Dot {
+            counter: version.dot.counter + nth,
+            ..version.dot
+        };
+        let (outcome, changes) = match found.map_or(Past::NoEffect, |found| found.past_of(request))
+        {
+            Past::NoEffect => state.apply(
+                &request.operation,
+                Ballot { dot, ..version },
+                keeping,
+                around,
+            ),
+            Past::TookEffect(outcome) => (outcome, true),
+            Past::Unknown => {
+                *proposed = Some(End::Unknown);
+                continue;
+            }
+        };
+        is_changed |= changes;
+        // The state remembers only this node's last proposal, which would hide what became of
+        // an earlier try.
+        if changes || !request.is_untried() {
+            request.tried.push((version, outcome.clone()));
+        }
+        *proposed = Some(End::Done(outcome));
+    }
+
+    is_changed
 }
 
 /// A number that looks random, and that a simulation repeats.
