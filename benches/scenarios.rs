@@ -142,7 +142,7 @@ fn message(times: u64) {
             stamp: id,
             request,
         };
-        let sent = wire::encode(Kind::Question, id, &question.encode()).expect("a frame");
+        let sent = wire::encode(Kind::Request, id, &question.encode()).expect("a frame");
         let frame = frames
             .next(&mut sent.as_slice())
             .ok()

@@ -25,7 +25,7 @@ use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
 use ringfort_cluster::announce::Declaration;
 use ringfort_cluster::last_words;
-use ringfort_cluster::peers::Way;
+use ringfort_cluster::peers::GossipTransport;
 use ringfort_config::{Config, JOIN_FILE};
 use ringfort_console as console;
 use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start, stacks};
@@ -390,7 +390,7 @@ async fn open_node(
 /// was copied while its node ran.
 fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
     let exit = error.exit();
-    let is_damaged = exit == Exit::BadData && !error.is_of_a_copy();
+    let is_damaged = exit == Exit::BadData && !error.is_copied_directory();
     let hint = match (is_damaged, is_torn) {
         (true, true) => "; this directory was copied while its node ran, which is no backup: start with an empty one, \
                          and bring a backup (`ringfort backup`) back with `ringfort restore`"
@@ -436,7 +436,7 @@ async fn serve(
         node,
         dir,
         way,
-        said,
+        declaration: said,
     }) = open_node(options, &mut signals.stop).await?
     else {
         return Ok(Exit::Ok);
@@ -475,7 +475,7 @@ async fn serve(
     if std::env::var_os(supervisor::DIE_WITH).is_none() {
         node.access.announce_claim();
     }
-    last_words::speaks(&node.ends);
+    last_words::register_exit_sender(&node.ends);
     if let Some(why) = listeners.no_control() {
         node.alarms.note_no_socket(why.to_owned());
     }
@@ -526,7 +526,7 @@ async fn serve(
 }
 
 /// Starts gossip, and what else this node needs to take part in the control group.
-fn join_cluster(node: &Node, way: Way, said: Declaration) -> JoinHandle<()> {
+fn join_cluster(node: &Node, way: GossipTransport, said: Declaration) -> JoinHandle<()> {
     background::keep_membership(node);
     let membership_task = worker::vital("members", node.membership.clone().run(way));
     worker::vital("said", node.membership.clone().announce(said));

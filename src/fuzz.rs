@@ -211,14 +211,16 @@ pub fn control(bytes: &[u8]) {
     // With the checksum that it would have, so that the content is reached.
     let sealed =
         |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
-    if let Some(question) = RequestFrame::unseal(&sealed(message::QUESTION)) {
+    if let Some(question) = RequestFrame::unseal(&sealed(message::REQUEST_CONTEXT)) {
         assert_eq!(
             RequestFrame::unseal(&question.seal()),
             Some(question.clone())
         );
         match question.ask {
-            Request::Append { lines, .. } => lines.into_iter().for_each(|line| drop(line.entry())),
-            Request::Piece { membership, .. } => drop(membership.stored()),
+            Request::Append { lines, .. } => lines
+                .into_iter()
+                .for_each(|line| drop(line.into_raft_entry())),
+            Request::Piece { membership, .. } => drop(membership.to_stored_membership()),
             Request::Vote { .. }
             | Request::Propose(_)
             | Request::HearLeader { .. }
@@ -233,7 +235,7 @@ pub fn control(bytes: &[u8]) {
             | Request::StillLeads(_) => {}
         }
     }
-    if let Some(reply) = ResponseFrame::unseal(&sealed(message::ANSWER)) {
+    if let Some(reply) = ResponseFrame::unseal(&sealed(message::RESPONSE_CONTEXT)) {
         assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
     }
     if let Ok(record) = Record::unseal(&sealed(record::CONTEXT)) {

@@ -22,36 +22,38 @@ pub fn settings() -> (&'static str, String) {
     )
 }
 
-/// Frees the unused pages of all arenas, for which 4096 stands (`MALLCTL_ARENAS_ALL`).
+/// Frees the unused pages of all arenas. The index 4096 is `MALLCTL_ARENAS_ALL`.
 const PURGE: &CStr = c"arena.4096.purge";
 /// Returns the calling thread's cached blocks to their arenas.
 const FLUSH: &CStr = c"thread.tcache.flush";
 
 /// How often [`give_back`] was called.
-static ROUND: AtomicU64 = AtomicU64::new(0);
+static RELEASE_ROUND: AtomicU64 = AtomicU64::new(0);
 
 /// Returns free memory to the operating system. It takes a few milliseconds, so call it when idle.
 pub fn give_back() {
-    ROUND.fetch_add(1, Ordering::Relaxed);
+    RELEASE_ROUND.fetch_add(1, Ordering::Relaxed);
     join_give_back();
 }
 
-/// Does this thread's part of the last [`give_back`], once: only a thread itself can empty its
-/// cache.
+/// Does this thread's part of the last [`give_back`], unless it has done so already. Each thread
+/// must call this itself, because no other can empty its cache.
 pub fn join_give_back() {
     thread_local! {
-        static JOINED: Cell<u64> = const { Cell::new(0) };
+        static LAST_JOINED_ROUND: Cell<u64> = const { Cell::new(0) };
     }
-    let round = ROUND.load(Ordering::Relaxed);
-    if JOINED.replace(round) == round {
+
+    let round = RELEASE_ROUND.load(Ordering::Relaxed);
+    if LAST_JOINED_ROUND.replace(round) == round {
         return;
     }
+
     // After a failure the memory stays until the allocator frees it by itself.
-    let _statuses = [FLUSH, PURGE].map(run);
+    let _statuses = [FLUSH, PURGE].map(run_control);
 }
 
-/// Returns 0, or an error number.
-fn run(control: &CStr) -> i32 {
+/// Runs a jemalloc control that takes no value. Returns 0, or an error number.
+fn run_control(control: &CStr) -> i32 {
     // SAFETY: the name ends with a NUL, `mallctl` is thread-safe, and with null pointers it reads
     // and writes no value.
     unsafe { tikv_jemalloc_sys::mallctl(control.as_ptr(), null_mut(), null_mut(), null_mut(), 0) }
@@ -61,6 +63,6 @@ fn run(control: &CStr) -> i32 {
 mod tests {
     #[test]
     fn the_allocator_knows_our_controls() {
-        assert_eq!([super::FLUSH, super::PURGE].map(super::run), [0, 0]);
+        assert_eq!([super::FLUSH, super::PURGE].map(super::run_control), [0, 0]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The waits of one operation that is retried forever.
+/// Computes the delays between the attempts of one operation that is retried forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -20,12 +20,13 @@ impl Backoff {
         }
     }
 
-    /// The next wait: between half and all of its value without jitter.
+    /// Returns the next delay, and does not sleep. Jitter shortens the delay by up to half.
     pub fn wait(&mut self, random: u64) -> Duration {
-        let whole = self.next;
-        self.next = (whole * 2).min(self.max);
-        let half_us = u64::try_from(whole.as_micros() / 2).unwrap_or(u64::MAX);
-        whole - Duration::from_micros(random % (half_us + 1))
+        let delay = self.next;
+        self.next = (delay * 2).min(self.max);
+
+        let half_us = u64::try_from(delay.as_micros() / 2).unwrap_or(u64::MAX);
+        delay - Duration::from_micros(random % (half_us + 1))
     }
 
     pub fn reset(&mut self) {

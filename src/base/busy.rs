@@ -2,46 +2,50 @@
 
 use std::fs;
 
-/// Its first line sums all processors.
-const COUNTS: &str = "/proc/stat";
+/// The first line of this file sums the ticks of all processors.
+const PROC_STAT: &str = "/proc/stat";
 
 /// Ticks of all processors since the machine's start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Ticks {
+struct CpuTicks {
     idle: u64,
-    all: u64,
+    total: u64,
 }
 
-/// Remembers the previous reading.
+/// Measures the processor load between two calls of [`Busy::look`].
 #[derive(Debug, Default)]
-pub struct Busy(Option<Ticks>);
+pub struct Busy(Option<CpuTicks>);
 
 impl Busy {
     /// The percentage of processor time used since the previous call. 0 at the first call, and if
     /// the counters are unreadable.
     pub fn look(&mut self) -> u8 {
-        let now = fs::read_to_string(COUNTS).ok().as_deref().and_then(parse);
+        let now = fs::read_to_string(PROC_STAT)
+            .ok()
+            .as_deref()
+            .and_then(parse);
         let before = std::mem::replace(&mut self.0, now);
-        before
-            .zip(now)
-            .map_or(0, |(before, now)| percent(before, now))
+        match (before, now) {
+            (Some(before), Some(now)) => percent(before, now),
+            _ => 0,
+        }
     }
 }
 
-fn percent(before: Ticks, now: Ticks) -> u8 {
-    let all = now.all.saturating_sub(before.all);
+fn percent(before: CpuTicks, now: CpuTicks) -> u8 {
+    let total = now.total.saturating_sub(before.total);
     let idle = now.idle.saturating_sub(before.idle);
-    let used = all
+    let used = total
         .saturating_sub(idle)
         .saturating_mul(100)
-        .checked_div(all)
+        .checked_div(total)
         .unwrap_or(0);
     u8::try_from(used).unwrap_or(100)
 }
 
 /// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and
 /// guest time is part of user.
-fn parse(text: &str) -> Option<Ticks> {
+fn parse(text: &str) -> Option<CpuTicks> {
     let numbers = text
         .lines()
         .next()?
@@ -51,10 +55,11 @@ fn parse(text: &str) -> Option<Ticks> {
     let ticks: Vec<u64> = numbers
         .map(|number| number.parse().ok())
         .collect::<Option<_>>()?;
+
     let idle = ticks.get(3)?.saturating_add(*ticks.get(4)?);
-    Some(Ticks {
+    Some(CpuTicks {
         idle,
-        all: ticks
+        total: ticks
             .iter()
             .fold(0, |sum, ticks| sum.saturating_add(*ticks)),
     })

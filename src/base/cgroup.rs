@@ -1,5 +1,5 @@
-//! Reads the limits of this process's control group: memory, processors and threads. An unreadable
-//! limit counts as none.
+//! Reads the limits of this process's cgroup: memory, processors and threads. An unreadable limit
+//! counts as none.
 
 use std::fs;
 use std::io::Read;
@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Reads a text file of the kernel. Empty if it is unreadable.
+/// Reads a text file of the kernel. Returns an empty string if the file is unreadable.
 pub fn read(path: impl AsRef<Path>) -> String {
     let mut text = Vec::new();
     let file = fs::File::open(path);
@@ -16,7 +16,7 @@ pub fn read(path: impl AsRef<Path>) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// The number in a line of `name number`.
+/// Returns the number from the first line of the form `name number`.
 pub fn number(text: &str, name: &str) -> Option<u64> {
     let line = text
         .lines()
@@ -29,7 +29,7 @@ pub fn number(text: &str, name: &str) -> Option<u64> {
         .ok()
 }
 
-/// The memory control group of a process.
+/// The memory cgroup of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group(PathBuf);
 
@@ -40,16 +40,17 @@ impl Group {
 
     /// How many of its processes the kernel has killed for memory.
     pub fn killed(&self) -> u64 {
-        let told = ["memory.events.local", "memory.events", "memory.oom_control"];
-        told.iter()
+        let file_names = ["memory.events.local", "memory.events", "memory.oom_control"];
+        file_names
+            .iter()
             .find_map(|name| number(&read(self.0.join(name)), "oom_kill"))
             .unwrap_or(0)
     }
 
     /// The memory limit in bytes, if there is one.
     pub fn limit(&self) -> Option<u64> {
-        let told = ["memory.max", "memory.limit_in_bytes"];
-        let limit: u64 = told
+        let file_names = ["memory.max", "memory.limit_in_bytes"];
+        let limit: u64 = file_names
             .iter()
             .find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
         // cgroup v1 reports "no limit" as a huge number.
@@ -61,27 +62,29 @@ impl Group {
     }
 }
 
-/// This process's control group for the controller `what`, then its ancestors.
-fn groups_for(what: &str) -> Vec<PathBuf> {
+/// Returns this process's cgroup for a controller, followed by its ancestors.
+fn groups_for(controller: &str) -> Vec<PathBuf> {
     // A process can move to another group, but the trees stay mounted. The kernel takes long to
     // list all mounts.
     static MOUNTS: OnceLock<String> = OnceLock::new();
     groups_in(
         &read("/proc/self/cgroup"),
         cached_mounts(&MOUNTS, Path::new("/proc/self/mountinfo")),
-        what,
+        controller,
     )
 }
 
-/// The lines about control groups in a `mountinfo`. After a failed read, the next call tries again.
+/// The lines about cgroups in a `mountinfo`. After a failed read, the next call tries again.
 fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     if let Some(mounts) = cache.get() {
         return mounts;
     }
+
     let all = read(file);
     if all.is_empty() {
         return "";
     }
+
     cache.get_or_init(|| {
         all.split_inclusive('\n')
             .filter(|line| line.contains(" - cgroup"))
@@ -91,44 +94,50 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
 
 /// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree
 /// (cgroup v1) or shares one with all others (v2).
-fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
-    let old = groups.lines().find_map(|line| {
+fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
+    let v1_path = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers
             .split(',')
-            .any(|controller| controller == what)
+            .any(|name| name == controller)
             .then_some(path)
     });
-    let Some(path) = old.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")))
+    let Some(path) = v1_path.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")))
     else {
         return Vec::new();
     };
+
     let found = mounts.lines().find_map(|line| {
-        // 36 35 0:30 /root /where/it/is rw,nosuid - cgroup cgroup rw,memory
-        let (mount, system) = line.split_once(" - ")?;
+        // A line has this form:
+        // 36 35 0:30 /root /mount/point rw,nosuid - cgroup cgroup rw,memory
+        let (mount, file_system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
-        let mut system = system.split(' ');
+        let mut file_system = file_system.split(' ');
         let root = mount.next()?;
-        let top = Path::new(mount.next()?);
-        let is_it = match (system.next()?, old) {
-            ("cgroup", Some(_)) => system
+        let mount_point = Path::new(mount.next()?);
+
+        let is_match = match (file_system.next()?, v1_path) {
+            ("cgroup", Some(_)) => file_system
                 .next_back()?
                 .split(',')
-                .any(|controller| controller == what),
+                .any(|name| name == controller),
             (kind, None) => kind == "cgroup2",
             _ => false,
         };
+
         // In a container the path may be the host's, while only the container's own group is
         // mounted.
-        let below = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
-        is_it.then(|| (top, top.join(below)))
+        let relative = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
+        is_match.then(|| (mount_point, mount_point.join(relative)))
     });
-    let Some((top, group)) = found else {
+
+    let Some((mount_point, group)) = found else {
         return Vec::new();
     };
+
     group
         .ancestors()
-        .take_while(|group| group.starts_with(top))
+        .take_while(|group| group.starts_with(mount_point))
         .filter(|group| group.is_dir())
         .map(Into::into)
         .collect()
@@ -142,31 +151,32 @@ pub struct ProcessorLimit {
     pub held_back_ms: u64,
 }
 
-/// The quota of this process's control group, or of the nearest ancestor that has one.
+/// The quota of this process's cgroup, or of the nearest ancestor that has one.
 pub fn processor_limit() -> Option<ProcessorLimit> {
     groups_for("cpu").iter().find_map(|group| {
-        let old = read(group.join("cpu.cfs_quota_us"));
-        let new = read(group.join("cpu.max"));
-        let told = if new.is_empty() {
-            old + " " + &read(group.join("cpu.cfs_period_us"))
+        let v1_quota = read(group.join("cpu.cfs_quota_us"));
+        let v2_limit = read(group.join("cpu.max"));
+        let text = if v2_limit.is_empty() {
+            v1_quota + " " + &read(group.join("cpu.cfs_period_us"))
         } else {
-            new
+            v2_limit
         };
-        let (quota_us, period_us) = quota(&told)?;
-        let times = number(&read(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
+        let (quota_us, period_us) = parse_quota(&text)?;
+
+        let throttled_periods = number(&read(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
         let percent = quota_us.checked_mul(100)?.checked_div(period_us)?;
         Some(ProcessorLimit {
             percent,
-            held_back_ms: times.saturating_mul(period_us) / 1000,
+            held_back_ms: throttled_periods.saturating_mul(period_us) / 1000,
         })
     })
 }
 
 /// Parses `quota period`, in microseconds. `None` means no limit, which is written as a word or a
 /// negative number.
-fn quota(told: &str) -> Option<(u64, u64)> {
-    let mut words = told.split_whitespace();
-    Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+fn parse_quota(text: &str) -> Option<(u64, u64)> {
+    let mut fields = text.split_whitespace();
+    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
 /// The limit on the threads and processes of a service or container, together.
@@ -177,29 +187,30 @@ pub struct ThreadLimit {
     pub refused: u64,
 }
 
-/// The limit with the least room left, among this process's control group and its ancestors.
+/// The limit with the least room left, among this process's cgroup and its ancestors.
 pub fn thread_limit() -> Option<ThreadLimit> {
     let groups = groups_for("pids");
     let count = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
     let limits = groups
         .iter()
         .filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
-    let (limit, _) = limits.min_by_key(|(limit, now)| limit.saturating_sub(*now))?;
+    let (limit, _) = limits.min_by_key(|(limit, current)| limit.saturating_sub(*current))?;
+
     // Older kernels count a refusal in the group of the refused process, and newer ones in the
     // group of the limit. Ancestors count it too, along with those of other processes.
     let count_of = |group: &Path, name: &str| number(&read(group.join(name)), "max");
-    let above: u64 = groups
+    let refused_in_ancestors: u64 = groups
         .iter()
         .skip(1)
         .filter_map(|group| count_of(group, "pids.events.local"))
         .sum();
     let refused = count_of(groups.first()?, "pids.events")
         .unwrap_or(0)
-        .saturating_add(above);
+        .saturating_add(refused_in_ancestors);
     Some(ThreadLimit { limit, refused })
 }
 
-/// Bytes that this process may use: the machine's memory, or the limit of its control group.
+/// Bytes that this process may use: the machine's memory, or the limit of its cgroup.
 pub fn memory_total() -> Option<u64> {
     let machine = number(&read("/proc/meminfo"), "MemTotal").map(|kib| kib.saturating_mul(1024));
     machine
@@ -210,7 +221,7 @@ pub fn memory_total() -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Group, OnceLock, cached_mounts, groups_in, number, quota};
+    use super::{Group, OnceLock, cached_mounts, groups_in, number, parse_quota};
 
     #[test]
     fn a_failed_read_of_the_mounts_is_not_cached() {
@@ -239,7 +250,7 @@ mod tests {
     #[test]
     fn a_limit_of_the_processor_is_read_in_both_forms() {
         assert_eq!(
-            ["5000 100000", "max 100000", "-1\n 100000\n", ""].map(quota),
+            ["5000 100000", "max 100000", "-1\n 100000\n", ""].map(parse_quota),
             [Some((5_000, 100_000)), None, None, None]
         );
     }

@@ -61,8 +61,8 @@ pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     u64::from_le_bytes(short)
 }
 
-/// A key for HMAC-SHA-256 (RFC 2104), prepared once. For a short message, the key is half of the
-/// work.
+/// A key for HMAC-SHA-256 (RFC 2104). It is prepared once, because hashing the key is half of the
+/// work for a short message.
 #[derive(Clone)]
 pub struct HmacKey {
     inner: Sha256,
@@ -74,10 +74,9 @@ impl HmacKey {
         const BLOCK: usize = 64;
         let padded = |pad: u8| {
             let mut block = [pad; BLOCK];
-            block
-                .iter_mut()
-                .zip(key)
-                .for_each(|(byte, key)| *byte ^= key);
+            for (byte, key) in block.iter_mut().zip(key) {
+                *byte ^= key;
+            }
             Sha256::new_with_prefix(block)
         };
         Self {
@@ -89,14 +88,17 @@ impl HmacKey {
     /// The MAC of the concatenated parts, cut to 16 bytes.
     pub fn mac_16(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mut inner = self.inner.clone();
-        parts.iter().for_each(|part| inner.update(part));
+        for part in parts {
+            inner.update(part);
+        }
+
         let mut outer = self.outer.clone();
         outer.update(inner.finalize());
+
         let mut short = [0; 16];
-        short
-            .iter_mut()
-            .zip(outer.finalize())
-            .for_each(|(to, from)| *to = from);
+        for (to, from) in short.iter_mut().zip(outer.finalize()) {
+            *to = from;
+        }
         short
     }
 }

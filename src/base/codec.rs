@@ -14,7 +14,7 @@ use crate::checksum;
 /// Why bytes could not be decoded. Nothing is applied when this is returned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Too short, or the checksum does not match.
+    /// The bytes are too short, or the checksum does not match.
     #[error("the checksum does not fit: these bytes are not what was written")]
     Checksum,
     #[error("format version {found} is not known to this release (it reads {known})")]
@@ -24,8 +24,9 @@ pub enum DecodeError {
     Content,
 }
 
-/// `[version][postcard body][crc32c of context, version and body]`. The context (such as the key)
-/// is not stored: bytes that were read from the wrong place fail their checksum.
+/// Encodes a value as `[version][postcard body][crc32c of context, version and body]`. The context,
+/// such as the key, is not stored, so bytes that were read from the wrong place fail their
+/// checksum.
 pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
     seal_about(version, context, value, 64)
 }
@@ -50,6 +51,7 @@ pub fn seal_onto<T: Serialize>(
     let start = bytes.len();
     bytes.push(version);
     append(&mut bytes, value);
+
     let crc = checksum::crc32c(&[context, bytes.get(start..).unwrap_or_default()]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
@@ -64,8 +66,8 @@ pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     });
 }
 
-/// postcard's `to_extend` copies a value byte by byte, and its flavor for `Vec` calls `memcpy` for
-/// each small number.
+/// A postcard flavor that appends to a `Vec`. It exists because postcard's `to_extend` copies a
+/// value byte by byte, and its own flavor for `Vec` calls `memcpy` for each small number.
 struct Append<'b>(&'b mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Append<'_> {
@@ -102,9 +104,11 @@ pub fn seal_within<T: Serialize>(
     let mut bytes = vec![0; bytes_max];
     let (first, rest) = bytes.split_first_mut()?;
     let room = rest.len().checked_sub(4)?;
+
     *first = version;
     let len = 1 + postcard::to_slice(value, rest.get_mut(..room)?).ok()?.len();
     bytes.truncate(len);
+
     let crc = checksum::crc32c(&[context, &bytes]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     Some(bytes)
@@ -154,6 +158,7 @@ pub fn parse_start<'b, T: Deserialize<'b>>(
             known,
         });
     }
+
     postcard::take_from_bytes(body).map_err(|_any| DecodeError::Content)
 }
 
@@ -189,7 +194,7 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// base64url without padding: for tokens, contexts and anything in a URL or header.
+/// Encodes as base64url without padding, for tokens, contexts and anything in a URL or header.
 pub fn base64url(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
@@ -199,7 +204,7 @@ pub fn from_base64url(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text).ok()
 }
 
-/// Standard base64 with padding: for values inside JSON.
+/// Encodes as standard base64 with padding, for values inside JSON.
 pub fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
@@ -209,7 +214,7 @@ pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-/// Lower-case hexadecimal.
+/// Encodes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     let digit = |nibble: u8| {
         if nibble < 10 {
@@ -227,10 +232,14 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Reverses [`hex`] for exactly `N` bytes; `None` for anything that it would not have produced.
 pub fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let good = text.len() == 2 * N && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
+    let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if text.len() != 2 * N || !text.bytes().all(is_hex) {
+        return None;
+    }
+
     let mut bytes = [0; N];
-    for (at, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2).filter(|_| good)?, 16).ok()?;
+    for (index, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(text.get(2 * index..2 * index + 2)?, 16).ok()?;
     }
     Some(bytes)
 }

@@ -1,5 +1,5 @@
-//! Reads files that were compressed on their way. The content decides, because browsers and mail
-//! gateways add and remove gzip without changing a file's name.
+//! Reads files that may have been compressed in transit. The format is detected from the content,
+//! because browsers and mail gateways add and remove gzip without changing a file's name.
 
 use std::cell::Cell;
 use std::io;
@@ -11,7 +11,8 @@ use flate2::read::MultiGzDecoder;
 
 /// The first bytes of a gzip file.
 pub const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
-/// Layers of gzip that are removed. A gzip file can contain itself.
+/// How many layers of gzip are removed. There must be a limit, because a gzip file can contain
+/// itself.
 pub const LAYERS_MAX: usize = 4;
 /// The offset of a tar archive's magic number.
 const TAR_MAGIC_AT: usize = 257;
@@ -39,16 +40,17 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
 /// The plain content of a file that may be gzip. Fails like [`gunzipped`], and with `InvalidData`
 /// and [`advice`] for other compressors and for archives.
 pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let (head, whole) = peek(gunzipped(reader)?)?;
-    advice(&head).map_or(Ok(whole), |advice| {
-        Err(io::Error::new(io::ErrorKind::InvalidData, advice))
-    })
+    let (head, content) = peek(gunzipped(reader)?)?;
+    match advice(&head) {
+        Some(advice) => Err(io::Error::new(io::ErrorKind::InvalidData, advice)),
+        None => Ok(content),
+    }
 }
 
 /// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and
 /// later reads fail if the gzip data is cut off (`UnexpectedEof`) or damaged.
 pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    without_layers(reader, None)
+    strip_gzip_layers(reader, None)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +94,7 @@ impl ImportLimit {
         if bytes <= self.0 {
             return Ok(());
         }
+
         let limit = format!(
             "{} MiB and more than {IMPORT_EXPANSION_MAX} times its size",
             EXPANSION_FREE_BYTES >> 20
@@ -104,23 +107,24 @@ impl ImportLimit {
 
     /// [`gunzipped`] within this limit.
     pub fn gunzipped<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-        without_layers(reader, Some(self))
+        strip_gzip_layers(reader, Some(self))
     }
 }
 
-fn without_layers<'a>(
+fn strip_gzip_layers<'a>(
     reader: impl Read + 'a,
     limit: Option<ImportLimit>,
 ) -> io::Result<Box<dyn Read + 'a>> {
     let file_bytes = Rc::new(Cell::new(0));
-    let (mut head, mut whole) = peek(Counted {
+    let (mut head, mut content) = peek(CountingReader {
         reader,
         bytes: Rc::clone(&file_bytes),
     })?;
+
     for _ in 0..LAYERS_MAX {
         if head.starts_with(GZIP_MAGIC) {
-            let decoder = MultiGzDecoder::new(whole);
-            (head, whole) = peek(Layer {
+            let decoder = MultiGzDecoder::new(content);
+            (head, content) = peek(GzipLayer {
                 decoder,
                 bytes: 0,
                 file_bytes: Rc::clone(&file_bytes),
@@ -128,10 +132,10 @@ fn without_layers<'a>(
             })?;
         }
     }
-    Ok(whole)
+    Ok(content)
 }
 
-/// What to tell the user if these are the first bytes of a compressed file or an archive.
+/// Returns advice for the user if these are the first bytes of a compressed file or an archive.
 pub fn advice(head: &[u8]) -> Option<String> {
     if is_tar(head) {
         return Some("this file is a tar archive; unpack it first (`tar -xf`)".to_owned());
@@ -178,50 +182,37 @@ fn peek<'a>(mut reader: impl Read + 'a) -> io::Result<(Vec<u8>, Box<dyn Read + '
     Ok((head.clone(), Box::new(Cursor::new(head).chain(reader))))
 }
 
-struct Counted<R> {
+struct CountingReader<R> {
     reader: R,
     bytes: Rc<Cell<u64>>,
 }
 
-impl<R: Read> Read for Counted<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+impl<R: Read> Read for CountingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.reader
-            .read(to)
+            .read(buffer)
             .inspect(|len| self.bytes.update(|bytes| bytes + *len as u64))
     }
 }
 
 /// One layer of gzip, with errors that a user understands.
-struct Layer<R> {
+struct GzipLayer<R> {
     decoder: MultiGzDecoder<R>,
-    /// Bytes that came out of this layer, and bytes that were read from the file.
+    /// How many bytes this layer has produced.
     bytes: u64,
+    /// How many bytes have been read from the file itself.
     file_bytes: Rc<Cell<u64>>,
     limit: Option<ImportLimit>,
 }
 
-impl<R: Read> Read for Layer<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let len = self.decoder.read(to).map_err(|error| {
-            let causes = [
-                (io::ErrorKind::UnexpectedEof, "cut off"),
-                (
-                    io::ErrorKind::InvalidInput,
-                    "damaged, or followed by other bytes",
-                ),
-            ];
-            match causes.into_iter().find(|(kind, _)| *kind == error.kind()) {
-                Some((kind, cause)) => io::Error::new(
-                    kind,
-                    format!("the gzip data is {cause}; copy the file again"),
-                ),
-                None => error,
-            }
-        })?;
+impl<R: Read> Read for GzipLayer<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.decoder.read(buffer).map_err(explain_gzip_error)?;
         self.bytes += len as u64;
-        self.limit.map_or(Ok(()), |limit| {
-            limit.check(self.bytes, "unpack it first (`gunzip`)")
-        })?;
+
+        if let Some(limit) = self.limit {
+            limit.check(self.bytes, "unpack it first (`gunzip`)")?;
+        }
         if self.bytes
             > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
         {
@@ -232,4 +223,21 @@ impl<R: Read> Read for Layer<R> {
         }
         Ok(len)
     }
+}
+
+/// Replaces the decoder's message for truncated or damaged data with one that a user understands.
+fn explain_gzip_error(error: io::Error) -> io::Error {
+    let kind = error.kind();
+    let cause = if kind == io::ErrorKind::UnexpectedEof {
+        "cut off"
+    } else if kind == io::ErrorKind::InvalidInput {
+        "damaged, or followed by other bytes"
+    } else {
+        return error;
+    };
+
+    io::Error::new(
+        kind,
+        format!("the gzip data is {cause}; copy the file again"),
+    )
 }

@@ -1,7 +1,7 @@
 //! Exit statuses (sysexits, plus 3 to 5 of our own) and the one place that ends the process from
 //! within.
 
-/// The numbers are part of the command line's contract.
+/// An exit status. The numbers are part of the command line's contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
@@ -88,7 +88,8 @@ pub fn die(exit: Exit) -> ! {
     std::process::exit(i32::from(exit.code()))
 }
 
-/// Ends the process at once with a foreign status, as a library might. For drills.
+/// Ends the process at once with a status that is not in [`Exit`], as a library might. Drills use
+/// this.
 pub fn drill() -> ! {
     #[expect(
         clippy::disallowed_methods,

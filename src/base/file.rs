@@ -1,4 +1,4 @@
-//! Reads files that somebody else names: certificates, keys, tokens and the configuration. It
+//! Reads the files that an operator names: certificates, keys, tokens and the configuration. It
 //! accepts only regular files of bounded size, never through a symbolic link or from `/proc` or
 //! `/sys`. It accepts a secret only if no other user could read or replace it.
 
@@ -13,9 +13,10 @@ use rustix::fs::OFlags;
 /// Who may see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
-    /// Everyone. Only its owner, root, and the private group of either may change it.
+    /// Everyone may read the file. Only its owner, root, and the private group of either may change
+    /// it.
     Public,
-    /// Its owner, root, and its group.
+    /// Only the file's owner, root, and its group may read it.
     Secret,
 }
 
@@ -28,23 +29,24 @@ pub enum FileError {
     NotRegular { path: PathBuf, what: &'static str },
     #[error("{path} has more than {max} bytes; such a file is not what is meant here")]
     TooLarge { path: PathBuf, max: usize },
-    /// Its mode gives other users too much access.
+    /// The file's mode gives other users too much access.
     #[error(
         "{path} can be {done} by other users of this machine (mode {mode:04o}); run `chmod {wanted} {path}`"
     )]
     Open {
         path: PathBuf,
-        /// `read` or `changed`.
+        /// What other users can do to the file: `read` or `changed`.
         done: &'static str,
         mode: u32,
+        /// A mode that would be accepted, in octal.
         wanted: &'static str,
     },
-    /// A secret that belongs to another user.
+    /// The file is a secret and belongs to another user.
     #[error(
         "{path} belongs to user {owner}, not to root or user {me} who runs this; run `chown {me} {path}`"
     )]
     Foreign { path: PathBuf, owner: u32, me: u32 },
-    /// A credential that the service manager did not provide.
+    /// The service manager did not provide the credential.
     #[error(
         "`credential:{name}` needs systemd's LoadCredential={name}:… in the unit of this service"
     )]
@@ -52,44 +54,48 @@ pub enum FileError {
 }
 
 /// The prefix for a credential that the service manager provides.
-const CREDENTIAL: &str = "credential:";
+const CREDENTIAL_PREFIX: &str = "credential:";
 
 /// Magic numbers of `/proc` and `/sys` (`linux/magic.h`). Reading their files queries the kernel.
 const KERNEL_FILE_SYSTEMS: [i64; 2] = [0x9fa0, 0x6265_6572];
 
 /// Resolves a path, or `credential:NAME` for a file in `$CREDENTIALS_DIRECTORY`.
 pub fn locate(text: &str) -> Result<PathBuf, FileError> {
-    let Some(name) = text.strip_prefix(CREDENTIAL) else {
+    let Some(name) = text.strip_prefix(CREDENTIAL_PREFIX) else {
         return Ok(text.into());
     };
-    let plain = !name.is_empty() && !name.contains('/') && name != "." && name != "..";
-    let dir = std::env::var_os("CREDENTIALS_DIRECTORY").filter(|_| plain);
-    let dir = dir.ok_or_else(|| FileError::NoCredential {
-        name: name.to_owned(),
-    })?;
-    Ok(Path::new(&dir).join(name))
+
+    let is_plain_name = !name.is_empty() && !name.contains('/') && name != "." && name != "..";
+    match std::env::var_os("CREDENTIALS_DIRECTORY") {
+        Some(dir) if is_plain_name => Ok(Path::new(&dir).join(name)),
+        _ => Err(FileError::NoCredential {
+            name: name.to_owned(),
+        }),
+    }
 }
 
 /// Reads a whole file of at most `max` bytes.
 pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
-    let io = |source| FileError::Io {
+    let io_error = |source| FileError::Io {
         path: path.to_owned(),
         source,
     };
+
     // Check before opening, because opening a device may have side effects.
-    check_regular(path, &std::fs::symlink_metadata(path).map_err(io)?)?;
+    check_regular(path, &std::fs::symlink_metadata(path).map_err(io_error)?)?;
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     let flags = i32::try_from(flags.bits()).unwrap_or_default();
     let file = File::options()
         .read(true)
         .custom_flags(flags)
         .open(path)
-        .map_err(io)?;
+        .map_err(io_error)?;
+
     // Check again, because the file may have been replaced in between.
-    let metadata = file.metadata().map_err(io)?;
+    let metadata = file.metadata().map_err(io_error)?;
     check_regular(path, &metadata)?;
     let file_system = rustix::fs::fstatfs(&file)
-        .map_err(|errno| io(errno.into()))?
+        .map_err(|errno| io_error(errno.into()))?
         .f_type;
     if KERNEL_FILE_SYSTEMS.contains(&file_system) {
         return Err(FileError::NotRegular {
@@ -98,10 +104,11 @@ pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileEr
         });
     }
     check_mode(path, &metadata, privacy)?;
+
     let mut bytes = Vec::new();
     file.take(max as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(io)?;
+        .map_err(io_error)?;
     if bytes.len() > max {
         return Err(FileError::TooLarge {
             path: path.to_owned(),
@@ -113,9 +120,11 @@ pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileEr
 
 fn check_regular(path: &Path, metadata: &std::fs::Metadata) -> Result<(), FileError> {
     let kind = metadata.file_type();
-    let what = if kind.is_file() {
+    if kind.is_file() {
         return Ok(());
-    } else if kind.is_symlink() {
+    }
+
+    let what = if kind.is_symlink() {
         "a symbolic link"
     } else if kind.is_dir() {
         "a directory"
@@ -128,13 +137,13 @@ fn check_regular(path: &Path, metadata: &std::fs::Metadata) -> Result<(), FileEr
     })
 }
 
-struct Rights {
+struct FileAccess {
     mode: u32,
     owner: u32,
     group: u32,
 }
 
-impl Rights {
+impl FileAccess {
     /// Whether only the owner and root are in the group: it is root's, or has the owner's number,
     /// as `useradd` creates it. Such groups come with umask 002, which makes every new file
     /// group-writable.
@@ -142,10 +151,10 @@ impl Rights {
         self.group == 0 || self.group == self.owner
     }
 
-    /// The forbidden access that others have, and a mode that would be accepted. Whoever can change
-    /// a configuration or a certificate decides whom the node trusts, so a shared group counts as
-    /// other users.
-    fn open_to(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
+    /// Returns the forbidden access that other users have, if any, and a mode that would be
+    /// accepted. Whoever can change a configuration or a certificate decides whom the node trusts,
+    /// so a shared group counts as other users.
+    fn excess_access(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
         let world_writes = self.mode & 0o002 != 0;
         let group_writes = self.mode & 0o020 != 0;
         match privacy {
@@ -164,20 +173,21 @@ fn check_mode(
     metadata: &std::fs::Metadata,
     privacy: Privacy,
 ) -> Result<(), FileError> {
-    let rights = Rights {
+    let access = FileAccess {
         mode: metadata.mode() & 0o7777,
         owner: metadata.uid(),
         group: metadata.gid(),
     };
-    if let Some((done, wanted)) = rights.open_to(privacy) {
+    if let Some((done, wanted)) = access.excess_access(privacy) {
         return Err(FileError::Open {
             path: path.to_owned(),
             done,
-            mode: rights.mode,
+            mode: access.mode,
             wanted,
         });
     }
-    let owner = rights.owner;
+
+    let owner = access.owner;
     let me = rustix::process::geteuid().as_raw();
     if privacy == Privacy::Secret && owner != 0 && owner != me {
         return Err(FileError::Foreign {
@@ -195,7 +205,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
 
-    use super::{Privacy, Rights, locate, read};
+    use super::{FileAccess, Privacy, locate, read};
 
     #[test]
     fn only_a_regular_file_within_its_bound_is_read() {
@@ -250,8 +260,11 @@ mod tests {
 
     #[test]
     fn a_group_changes_a_public_file_only_where_it_is_its_owners_own_or_roots() {
-        let refused =
-            |mode, owner, group, privacy| Rights { mode, owner, group }.open_to(privacy).is_some();
+        let refused = |mode, owner, group, privacy| {
+            FileAccess { mode, owner, group }
+                .excess_access(privacy)
+                .is_some()
+        };
         for (owner, group) in [(0, 0), (1000, 1000), (1000, 0)] {
             assert!(
                 !refused(0o664, owner, group, Privacy::Public),

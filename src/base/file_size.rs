@@ -1,4 +1,5 @@
-//! Checks the limit on this process's file sizes (`RLIMIT_FSIZE`), which Ringfort has no use for.
+//! Checks the limit on this process's file sizes (`RLIMIT_FSIZE`). Ringfort does not need such a
+//! limit, and a low one makes its writes fail.
 
 use std::io;
 
@@ -16,30 +17,36 @@ pub fn limit() -> Option<u64> {
     getrlimit(Resource::Fsize).current
 }
 
-/// A sentence on why a node cannot run under `limit`. `None` if the limit is high enough.
+/// Returns a sentence that explains why a node cannot run under `limit`, or `None` if the limit is
+/// high enough.
 pub fn forbids(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
     let needed = FILE_BYTES_NEEDED / (1024 * 1024);
     Some(format!(
         "{}, and a node needs some of {needed} MiB; nothing was changed; {TO_DO}",
-        in_words(limit)
+        describe_limit(limit)
     ))
 }
 
-/// A clause that blames failed writes on `limit`, if it is too low.
+/// Returns a clause that attributes failed writes to `limit`, if the limit is too low.
 pub fn failed(limit: Option<u64>) -> Option<String> {
     limit
         .filter(|limit| *limit < FILE_BYTES_NEEDED)
-        .map(|limit| format!("{}: {TO_DO}", in_words(limit)))
+        .map(|limit| format!("{}: {TO_DO}", describe_limit(limit)))
 }
 
-/// A clause that explains a "file too large" error. `None` for any other error.
+/// Returns a clause that explains a "file too large" error by `limit`. Returns `None` for any other
+/// error, or if there is no limit.
 pub fn behind(error: &io::Error, limit: Option<u64>) -> Option<String> {
-    let limit = limit.filter(|_| error.kind() == io::ErrorKind::FileTooLarge)?;
-    Some(format!("{}: {TO_DO}", in_words(limit)))
+    if error.kind() != io::ErrorKind::FileTooLarge {
+        return None;
+    }
+
+    let limit = limit?;
+    Some(format!("{}: {TO_DO}", describe_limit(limit)))
 }
 
-fn in_words(limit: u64) -> String {
+fn describe_limit(limit: u64) -> String {
     format!("the system forbids files larger than {limit} bytes (LimitFSIZE, ulimit -f)")
 }
 

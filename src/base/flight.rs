@@ -1,6 +1,6 @@
-//! The crash buffer (`CRASH_BUFFER` in names): memory that the supervisor shares with its worker.
-//! The worker records its state there without disk I/O, and the supervisor reads it after a crash.
-//! In a process without one, all notes are no-ops.
+//! The crash buffer is memory that the supervisor shares with its worker. The worker records its
+//! state there without disk I/O, and the supervisor reads it after a crash. In a process without
+//! one, the functions that record do nothing.
 //!
 //! ```text
 //! 0     shared words: magic, stage, two heartbeats, ends of the rings, lengths of the slots, counts by kind of work
@@ -34,18 +34,18 @@ const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 /// The environment variable that gives the worker the descriptor's number.
 pub const CRASH_BUFFER: &str = "RINGFORT_DECK";
 
-/// Kinds of work that are counted separately.
+/// How many kinds of work are counted separately.
 pub const WORK_KINDS: usize = 8;
-/// Words in the shared page.
+/// The number of 64-bit words in the shared page.
 const WORDS: usize = 512;
-/// "ringfort", version 1.
+/// Identifies the layout of the buffer as version 1.
 const MAGIC: u64 = 0x0172_696e_6766_7274;
 /// The format version of the slots.
 const VERSION: u8 = 1;
-/// See [`codec::seal`].
+/// The context of the slots' checksums. See [`codec::seal`].
 const CONTEXT: &[u8] = b"flight deck";
 
-/// Offsets of the shared words.
+/// The indexes of the shared words.
 mod word {
     pub const MAGIC: usize = 0;
     pub const STAGE: usize = 1;
@@ -53,8 +53,8 @@ mod word {
     pub const RUNTIME_BEAT: usize = 3;
     pub const LOG_END: usize = 4;
     pub const EVENT_END: usize = 5;
-    pub const TOLD: usize = 6;
-    pub const HEARS: usize = 7;
+    pub const PANICS_REPORTED: usize = 6;
+    pub const WORKER_READS_LOG: usize = 7;
     pub const SLOTS: usize = 8;
     pub const RUNNING: usize = 16;
     pub const DONE: usize = 24;
@@ -63,21 +63,22 @@ mod word {
 const LOG_AT: u64 = (WORDS * size_of::<u64>()) as u64;
 const EVENTS_AT: u64 = LOG_AT + CRASH_BUFFER_LOG_BYTES;
 const SLOTS_AT: u64 = EVENTS_AT + CRASH_BUFFER_EVENT_BYTES;
-const WHO_BYTES: u64 = 4096;
+const IDENTITY_BYTES: u64 = 4096;
 const MEMBERS_BYTES: u64 = 32 * 1024;
 /// Room for a panic's backtrace and its other fields.
 const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES as u64 + 16 * 1024;
-const SAID_AT: u64 = SLOTS_AT + WHO_BYTES + MEMBERS_BYTES + PANIC_BYTES;
-const CRASH_BUFFER_BYTES: u64 = SAID_AT + SUPERVISOR_LOG_BYTES;
+const SUPERVISOR_LOG_AT: u64 = SLOTS_AT + IDENTITY_BYTES + MEMBERS_BYTES + PANIC_BYTES;
+const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_AT + SUPERVISOR_LOG_BYTES;
 const MESSAGE_BYTES: usize = 8192;
 
+/// How far the worker has come in its run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// It has not taken its directory.
+    /// The worker has not taken its data directory yet.
     Begun,
-    /// It holds its directory.
+    /// The worker holds its data directory.
     Holds,
-    /// It is stopping cleanly.
+    /// The worker is stopping cleanly.
     Stops,
 }
 
@@ -93,20 +94,20 @@ impl Stage {
 
 #[derive(Clone, Copy)]
 enum Slot {
-    Who,
+    Identity,
     Members,
     Panic,
 }
 
 impl Slot {
     /// The slot's length word, offset and capacity.
-    fn place(self) -> (usize, u64, u64) {
+    fn layout(self) -> (usize, u64, u64) {
         match self {
-            Self::Who => (word::SLOTS, SLOTS_AT, WHO_BYTES),
-            Self::Members => (word::SLOTS + 1, SLOTS_AT + WHO_BYTES, MEMBERS_BYTES),
+            Self::Identity => (word::SLOTS, SLOTS_AT, IDENTITY_BYTES),
+            Self::Members => (word::SLOTS + 1, SLOTS_AT + IDENTITY_BYTES, MEMBERS_BYTES),
             Self::Panic => (
                 word::SLOTS + 2,
-                SLOTS_AT + WHO_BYTES + MEMBERS_BYTES,
+                SLOTS_AT + IDENTITY_BYTES + MEMBERS_BYTES,
                 PANIC_BYTES,
             ),
         }
@@ -123,9 +124,9 @@ pub struct WorkerIdentity {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PanicRecord {
-    /// Wall milliseconds.
+    /// When the panic happened, in milliseconds by the wall clock.
     pub at_ms: u64,
-    /// Its number in this process, from 1.
+    /// The number of the panic in this process, starting at 1.
     pub number: u64,
     pub message: String,
     pub thread: String,
@@ -135,7 +136,7 @@ pub struct PanicRecord {
     pub backtrace: String,
 }
 
-/// The supervisor's side.
+/// The supervisor's handle to a crash buffer.
 #[derive(Debug)]
 pub struct CrashBuffer {
     file: File,
@@ -145,7 +146,7 @@ pub struct CrashBuffer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Beats {
     pub process: u64,
-    /// 0 until the runtime has begun.
+    /// This counter is 0 until the runtime has started.
     pub runtime: u64,
 }
 
@@ -163,9 +164,9 @@ pub struct CrashContext {
     /// `None` if the worker ended before it recorded this.
     pub who: Option<WorkerIdentity>,
     pub members: Vec<String>,
-    /// Its last lines, oldest first.
+    /// The worker's last log lines, oldest first.
     pub log: Vec<String>,
-    /// Its last events, oldest first.
+    /// The worker's last events, oldest first.
     pub events: Vec<String>,
     pub doing: Vec<WorkInProgress>,
     /// The last panic, if any.
@@ -174,7 +175,7 @@ pub struct CrashContext {
     pub told: u64,
 }
 
-/// Fails on a kernel without `memfd`, or without free memory.
+/// Creates an empty crash buffer. Fails on a kernel without `memfd`, or without free memory.
 pub fn make() -> io::Result<CrashBuffer> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = File::from(rustix::fs::memfd_create("ringfort-flight-deck", flags)?);
@@ -184,7 +185,7 @@ pub fn make() -> io::Result<CrashBuffer> {
     Ok(CrashBuffer { file })
 }
 
-/// An in-memory file with `bytes`, for a child to read from the beginning.
+/// Creates an in-memory file with `bytes`, which a child can read from the beginning.
 pub fn parcel(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(rustix::fs::memfd_create(
         "ringfort-parcel",
@@ -238,7 +239,7 @@ impl CrashBuffer {
 
     /// Reads the whole buffer, and leaves out torn or foreign data.
     pub fn crash_context(&self) -> CrashContext {
-        let who: Option<WorkerIdentity> = self.slot(Slot::Who);
+        let who: Option<WorkerIdentity> = self.read_slot(Slot::Identity);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
         let doing = names
             .into_iter()
@@ -251,34 +252,36 @@ impl CrashBuffer {
             });
         CrashContext {
             doing: doing.collect(),
-            members: self.slot(Slot::Members).unwrap_or_default(),
-            log: self.ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
-            events: self.ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
-            panic: self.slot(Slot::Panic),
-            told: self.word(word::TOLD),
+            members: self.read_slot(Slot::Members).unwrap_or_default(),
+            log: self.read_ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
+            events: self.read_ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
+            panic: self.read_slot(Slot::Panic),
+            told: self.word(word::PANICS_REPORTED),
             who,
         }
     }
 
-    fn slot<T: DeserializeOwned>(&self, slot: Slot) -> Option<T> {
-        let (word, at, max) = slot.place();
+    fn read_slot<T: DeserializeOwned>(&self, slot: Slot) -> Option<T> {
+        let (word, at, max) = slot.layout();
         let length = self.word(word).min(max);
         let mut bytes = vec![0; usize::try_from(length).ok()?];
         self.file.read_exact_at(&mut bytes, at).ok()?;
         codec::unseal(VERSION, CONTEXT, &bytes).ok()
     }
 
-    fn ring(&self, word: usize, at: u64, size: u64) -> Vec<String> {
+    fn read_ring(&self, word: usize, at: u64, size: u64) -> Vec<String> {
         let end = self.word(word);
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         if self.file.read_exact_at(&mut bytes, at).is_err() {
             return Vec::new();
         }
+
         let is_full = end > size;
         let split = usize::try_from(if is_full { end % size } else { 0 }).unwrap_or(0);
         let used = usize::try_from(end.min(size)).unwrap_or(0);
         bytes.truncate(used);
         bytes.rotate_left(split.min(used));
+
         let text = String::from_utf8_lossy(&bytes);
         // The first line of a full ring is partial.
         let lines = text.lines().skip(usize::from(is_full));
@@ -289,13 +292,13 @@ impl CrashBuffer {
     }
 }
 
-/// The worker's side.
-struct Board {
+/// The worker's handle to its crash buffer.
+struct WorkerBuffer {
     file: File,
     words: &'static [AtomicU64],
 }
 
-static BOARD: OnceLock<Board> = OnceLock::new();
+static WORKER_BUFFER: OnceLock<WorkerBuffer> = OnceLock::new();
 
 /// Attaches the crash buffer that this process inherited, if any. Call it before anything else is
 /// opened.
@@ -306,45 +309,52 @@ pub fn board() {
     let Some(file) = number.and_then(memory::inherited) else {
         return;
     };
+
     // The worker's own children must not inherit it.
     let _refused = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
-    let fits = file
+
+    let has_expected_size = file
         .metadata()
         .is_ok_and(|metadata| metadata.len() == CRASH_BUFFER_BYTES);
-    let Some(words) = memory::shared_words(&file, WORDS).filter(|_| fits) else {
+    let Some(words) = memory::shared_words(&file, WORDS) else {
         return;
     };
-    if words
-        .first()
-        .is_some_and(|magic| magic.load(Ordering::Relaxed) == MAGIC)
+
+    if has_expected_size
+        && let Some(magic) = words.first()
+        && magic.load(Ordering::Relaxed) == MAGIC
     {
-        let _boarded_before = BOARD.set(Board { file, words });
+        let _already_attached = WORKER_BUFFER.set(WorkerBuffer { file, words });
     }
 }
 
-impl Board {
+impl WorkerBuffer {
     fn word(&self, at: usize) -> Option<&AtomicU64> {
         self.words.get(at)
     }
 
-    fn ring(&self, word: usize, at: u64, size: u64, line: &[u8]) {
+    fn append_line(&self, word: usize, at: u64, size: u64, line: &[u8]) {
         // A line longer than half of the ring would leave nothing of the others.
         let max = usize::try_from(size / 2).unwrap_or(0);
         let line = line.get(..max).unwrap_or(line);
         let Some(end) = self.word(word) else { return };
+
         let length = line.len() as u64;
         let newline = u64::from(!line.ends_with(b"\n"));
         let begin = end.fetch_add(length + newline, Ordering::Relaxed);
-        self.put(begin, at, size, line);
+        self.write_wrapping(begin, at, size, line);
         if newline > 0 {
-            self.put(begin + length, at, size, b"\n");
+            self.write_wrapping(begin + length, at, size, b"\n");
         }
     }
 
-    fn put(&self, begin: u64, at: u64, size: u64, bytes: &[u8]) {
+    /// Writes at position `begin` of the ring that starts at offset `at`, and wraps around at its
+    /// end.
+    fn write_wrapping(&self, begin: u64, at: u64, size: u64, bytes: &[u8]) {
         let offset = begin % size;
         let first = usize::try_from(size - offset).unwrap_or(0).min(bytes.len());
         let (head, rest) = bytes.split_at(first);
+
         // The file is in memory, so this fails only when memory runs out.
         let _no_memory = self.file.write_all_at(head, at + offset);
         if !rest.is_empty() {
@@ -352,11 +362,15 @@ impl Board {
         }
     }
 
-    fn slot<T: Serialize>(&self, slot: Slot, value: &T) {
-        let (word, at, max) = slot.place();
+    fn write_slot<T: Serialize>(&self, slot: Slot, value: &T) {
+        let (word, at, max) = slot.layout();
         let bytes = codec::seal(VERSION, CONTEXT, value);
         let length = bytes.len() as u64;
-        if let Some(word) = self.word(word).filter(|_| length <= max) {
+
+        if let Some(word) = self.word(word)
+            && length <= max
+        {
+            // The length is zero during the write, so a crash in between leaves an empty slot.
             word.store(0, Ordering::SeqCst);
             if self.file.write_all_at(&bytes, at).is_ok() {
                 word.store(length, Ordering::SeqCst);
@@ -366,61 +380,67 @@ impl Board {
 }
 
 pub fn note_stage(stage: Stage) {
-    if let Some(word) = BOARD.get().and_then(|board| board.word(word::STAGE)) {
+    if let Some(word) = WORKER_BUFFER
+        .get()
+        .and_then(|buffer| buffer.word(word::STAGE))
+    {
         word.store(stage.number(), Ordering::SeqCst);
     }
 }
 
 /// Signals that the process is alive.
 pub fn beat_process() {
-    add(word::PROCESS_BEAT, 1);
+    add_to_word(word::PROCESS_BEAT, 1);
 }
 
 /// Signals that the runtime makes progress.
 pub fn beat_runtime() {
-    add(word::RUNTIME_BEAT, 1);
+    add_to_word(word::RUNTIME_BEAT, 1);
 }
 
-/// The runtime has polled some task. That counts as a heartbeat, but only in a process whose
-/// runtime sends them: the watchdog would end any other as soon as it is idle.
+/// Records that the runtime has polled a task. That counts as a heartbeat, but only in a process
+/// whose runtime has sent one before. The watchdog would end any other process as soon as it is
+/// idle.
 pub(crate) fn note_polls() {
-    if BOARD
+    if WORKER_BUFFER
         .get()
-        .and_then(|board| board.word(word::RUNTIME_BEAT))
+        .and_then(|buffer| buffer.word(word::RUNTIME_BEAT))
         .is_some_and(|word| word.load(Ordering::Relaxed) > 0)
     {
         beat_runtime();
     }
 }
 
-fn add(at: usize, count: u64) {
-    if let Some(word) = BOARD.get().and_then(|board| board.word(at)) {
+fn add_to_word(at: usize, count: u64) {
+    if let Some(word) = WORKER_BUFFER.get().and_then(|buffer| buffer.word(at)) {
         word.fetch_add(count, Ordering::Relaxed);
     }
 }
 
 /// Records a log line. Never waits for a disk.
 pub fn note_line(line: &[u8]) {
-    if let Some(board) = BOARD.get() {
-        board.ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
+    if let Some(buffer) = WORKER_BUFFER.get() {
+        buffer.append_line(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
     }
 }
 
 pub fn note_event(line: &[u8]) {
-    if let Some(board) = BOARD.get() {
-        board.ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES, line);
+    if let Some(buffer) = WORKER_BUFFER.get() {
+        buffer.append_line(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES, line);
     }
 }
 
 pub fn note_who(who: &WorkerIdentity) {
-    if let Some(board) = BOARD.get() {
-        board.slot(Slot::Who, who);
+    if let Some(buffer) = WORKER_BUFFER.get() {
+        buffer.write_slot(Slot::Identity, who);
     }
 }
 
 /// Records the worker's view of the members. Drops trailing lines that do not fit.
 pub fn note_members(members: &[String]) {
-    let Some(board) = BOARD.get() else { return };
+    let Some(buffer) = WORKER_BUFFER.get() else {
+        return;
+    };
     let mut room = usize::try_from(MEMBERS_BYTES)
         .unwrap_or(0)
         .saturating_sub(64);
@@ -430,28 +450,31 @@ pub fn note_members(members: &[String]) {
         room = room.saturating_sub(needed);
         fits
     });
-    board.slot(Slot::Members, &fits.collect::<Vec<_>>());
+    buffer.write_slot(Slot::Members, &fits.collect::<Vec<_>>());
 }
 
-pub fn note_panic(said: &PanicRecord) {
-    if let Some(board) = BOARD.get() {
-        board.slot(Slot::Panic, said);
+pub fn note_panic(record: &PanicRecord) {
+    if let Some(buffer) = WORKER_BUFFER.get() {
+        buffer.write_slot(Slot::Panic, record);
     }
 }
 
 /// Records that the worker has reported all panics up to this one.
 pub fn note_panics_reported(number: u64) {
-    if let Some(word) = BOARD.get().and_then(|board| board.word(word::TOLD)) {
+    if let Some(word) = WORKER_BUFFER
+        .get()
+        .and_then(|buffer| buffer.word(word::PANICS_REPORTED))
+    {
         word.fetch_max(number, Ordering::SeqCst);
     }
 }
 
 /// Everything that this process has recorded so far. `None` without a crash buffer.
 pub fn own_crash_context() -> Option<CrashContext> {
-    let board = BOARD.get()?;
+    let buffer = WORKER_BUFFER.get()?;
     Some(
         CrashBuffer {
-            file: board.file.try_clone().ok()?,
+            file: buffer.file.try_clone().ok()?,
         }
         .crash_context(),
     )
@@ -463,16 +486,16 @@ pub struct Work(usize);
 #[must_use]
 pub fn begin_work(kind: usize) -> Work {
     let kind = kind.min(WORK_KINDS - 1);
-    add(word::RUNNING + kind, 1);
+    add_to_word(word::RUNNING + kind, 1);
     Work(kind)
 }
 
 impl Drop for Work {
     fn drop(&mut self) {
-        add(word::DONE + self.0, 1);
-        if let Some(word) = BOARD
+        add_to_word(word::DONE + self.0, 1);
+        if let Some(word) = WORKER_BUFFER
             .get()
-            .and_then(|board| board.word(word::RUNNING + self.0))
+            .and_then(|buffer| buffer.word(word::RUNNING + self.0))
         {
             word.fetch_sub(1, Ordering::Relaxed);
         }
@@ -502,28 +525,28 @@ pub fn cut(mut text: String, max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        Beats, Board, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage,
-        VERSION, WorkerIdentity, make, word,
+        Beats, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage, VERSION,
+        WorkerBuffer, WorkerIdentity, make, word,
     };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
 
-    pub(super) fn pair() -> (CrashBuffer, Board) {
+    pub(super) fn pair() -> (CrashBuffer, WorkerBuffer) {
         let deck = make().unwrap();
         let file = deck.file.try_clone().unwrap();
         let words = memory::shared_words(&file, super::WORDS).unwrap();
-        (deck, Board { file, words })
+        (deck, WorkerBuffer { file, words })
     }
 
-    fn line(board: &Board, line: &[u8]) {
-        board.ring(word::LOG_END, super::LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
+    fn line(buffer: &WorkerBuffer, line: &[u8]) {
+        buffer.append_line(word::LOG_END, super::LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
     }
 
     #[test]
     fn a_runtime_that_polls_other_tasks_beats_while_its_heartbeat_task_waits() {
         use crate::tasks::{self, Kind};
-        let (deck, board) = pair();
-        assert!(super::BOARD.set(board).is_ok());
+        let (deck, buffer) = pair();
+        assert!(super::WORKER_BUFFER.set(buffer).is_ok());
         let mut polls = 0;
         let mut beats_after = |name, kind| {
             tasks::enter(tasks::group_named(name, kind)).turn().over();
@@ -542,22 +565,22 @@ mod tests {
 
     #[test]
     fn what_is_noted_is_read_from_outside() {
-        let (deck, board) = pair();
+        let (deck, buffer) = pair();
         assert_eq!(
             (deck.beats(), deck.stage()),
             (Beats::default(), Stage::Begun)
         );
-        board.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
-        board.words[word::STAGE].store(Stage::Holds.number(), super::Ordering::Relaxed);
+        buffer.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
+        buffer.words[word::STAGE].store(Stage::Holds.number(), super::Ordering::Relaxed);
         let who = WorkerIdentity {
             node: 3,
             name: "n3".to_owned(),
             work: vec!["get".to_owned(), "put".to_owned()],
         };
-        board.slot(Slot::Who, &who);
-        board.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
-        line(&board, b"one");
-        line(&board, b"two\n");
+        buffer.write_slot(Slot::Identity, &who);
+        buffer.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
+        line(&buffer, b"one");
+        line(&buffer, b"two\n");
         let crash_context = deck.crash_context();
         assert_eq!((deck.beats().process, deck.stage()), (7, Stage::Holds));
         assert_eq!(
@@ -575,9 +598,9 @@ mod tests {
 
     #[test]
     fn a_full_ring_keeps_the_newest_whole_lines() {
-        let (deck, board) = pair();
+        let (deck, buffer) = pair();
         for number in 0..20_000 {
-            line(&board, format!("line {number:06} of many").as_bytes());
+            line(&buffer, format!("line {number:06} of many").as_bytes());
         }
         let log = deck.crash_context().log;
         assert_eq!(log.last().unwrap(), "line 019999 of many");
@@ -590,9 +613,9 @@ mod tests {
 
     #[test]
     fn a_panic_of_any_length_fits_and_a_torn_one_is_left_out() {
-        let (deck, board) = pair();
+        let (deck, buffer) = pair();
         let long = "é".repeat(CRASH_BACKTRACE_BYTES);
-        let said = PanicRecord {
+        let record = PanicRecord {
             at_ms: 1,
             number: 1,
             message: long.clone(),
@@ -600,12 +623,16 @@ mod tests {
             task: Some(long.clone()),
             backtrace: long,
         };
-        let said = said.bounded();
-        board.slot(Slot::Panic, &said);
-        assert_eq!(deck.crash_context().panic, Some(said.clone()));
-        let sealed = codec::seal(VERSION, CONTEXT, &said);
-        std::os::unix::fs::FileExt::write_all_at(&board.file, b"torn", Slot::Panic.place().1 + 100)
-            .unwrap();
+        let record = record.bounded();
+        buffer.write_slot(Slot::Panic, &record);
+        assert_eq!(deck.crash_context().panic, Some(record.clone()));
+        let sealed = codec::seal(VERSION, CONTEXT, &record);
+        std::os::unix::fs::FileExt::write_all_at(
+            &buffer.file,
+            b"torn",
+            Slot::Panic.layout().1 + 100,
+        )
+        .unwrap();
         assert_eq!(
             (deck.crash_context().panic, sealed.is_empty()),
             (None, false)

@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Random, and chosen when the cluster's first node is created.
+/// Identifies a cluster. It is chosen at random when the cluster's first node is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
@@ -40,7 +40,7 @@ impl PartitionId {
     }
 }
 
-/// One operation of a client, the same over forwards and retries.
+/// Identifies one operation of a client. It stays the same across forwards and retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId(pub u128);
 

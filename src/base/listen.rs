@@ -33,13 +33,15 @@ impl Listen {
         let (tls, address) = match url.split_once("://") {
             Some(("https", address)) => (true, address),
             Some(("http", address)) => (false, address),
-            Some(_) | None => return Err(no_scheme(url)),
+            Some(_) | None => return Err(missing_scheme_message(url)),
         };
+
         let address: SocketAddr = address.trim_end_matches('/').parse().map_err(|error| {
             format!(
                 "`{url}` is not an address with a port ({error}); write https://0.0.0.0:7480 or http://127.0.0.1:7480"
             )
         })?;
+
         if !tls && !address.ip().is_loopback() {
             let reason = "is not a loopback address, and plain HTTP is served on loopback only";
             return Err(format!("`{url}` {reason}; write https://{address}"));
@@ -53,45 +55,54 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// What another machine must listen on to be reachable like one that listens on `urls`: each port
-/// once, on all addresses. Empty if all of `urls` are on loopback.
+/// Returns what another machine must listen on to be reachable like one that listens on `urls`:
+/// each port once, on all addresses. The list is empty if all of `urls` are on loopback.
 pub fn everywhere(urls: &[String]) -> Vec<Listen> {
-    let mut all: Vec<Listen> = Vec::new();
-    let reached = urls.iter().filter_map(|url| Listen::parse(url).ok());
-    for Listen { address, tls } in reached.filter(|listen| !listen.address.ip().is_loopback()) {
-        let any: IpAddr = if address.is_ipv4() {
+    let mut listeners: Vec<Listen> = Vec::new();
+    let parsed = urls.iter().filter_map(|url| Listen::parse(url).ok());
+    for Listen { address, tls } in parsed.filter(|listen| !listen.address.ip().is_loopback()) {
+        let wildcard: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        match all
+
+        match listeners
             .iter_mut()
-            .find(|known| known.address.port() == address.port())
+            .find(|existing| existing.address.port() == address.port())
         {
             // A socket for all IPv6 addresses takes IPv4 as well.
-            Some(known) if address.is_ipv6() => known.address.set_ip(any),
+            Some(existing) if address.is_ipv6() => existing.address.set_ip(wildcard),
             Some(_) => {}
-            None => all.push(Listen {
-                address: (any, address.port()).into(),
+            None => listeners.push(Listen {
+                address: (wildcard, address.port()).into(),
                 tls,
             }),
         }
     }
-    all
+    listeners
 }
 
-/// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`,
-/// the machine's own.
-pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
+/// Returns the URL that a client can open for a listening URL. A wildcard address becomes one of
+/// `own_addresses`, or loopback if none fits.
+pub fn to_open(url: &str, own_addresses: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else {
         return url.to_owned();
     };
     if !address.ip().is_unspecified() {
         return url.to_owned();
     }
-    let same_family = mine.iter().find(|ip| ip.is_ipv4() == address.is_ipv4());
+
+    let same_family = own_addresses
+        .iter()
+        .find(|ip| ip.is_ipv4() == address.is_ipv4());
     // A socket for all IPv6 addresses takes IPv4 as well.
-    let found = same_family.or_else(|| mine.iter().find(|ip| address.is_ipv6() && ip.is_ipv4()));
+    let found = same_family.or_else(|| {
+        own_addresses
+            .iter()
+            .find(|ip| address.is_ipv6() && ip.is_ipv4())
+    });
+
     let loopback = if address.is_ipv4() {
         Ipv4Addr::LOCALHOST.into()
     } else {
@@ -105,7 +116,7 @@ pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
     .to_string()
 }
 
-fn no_scheme(url: &str) -> String {
+fn missing_scheme_message(url: &str) -> String {
     match url.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => {
             format!(

@@ -1,4 +1,5 @@
-//! Memory and descriptors that processes share. Only this file and `allocator.rs` contain `unsafe`.
+//! Provides memory and descriptors that processes share. In this crate, only this file and
+//! `allocator.rs` contain `unsafe`.
 #![expect(
     unsafe_code,
     reason = "calls into the C library that the whole program is linked with"
@@ -33,21 +34,23 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     const SHARED: c_int = 1;
     unsafe extern "C" {
         fn mmap(
-            at: *mut c_void,
+            address: *mut c_void,
             bytes: usize,
-            how: c_int,
+            protection: c_int,
             flags: c_int,
             fd: c_int,
             offset: i64,
         ) -> *mut c_void;
     }
+
     let bytes = count.checked_mul(size_of::<AtomicU64>())?;
     if bytes == 0 || file.metadata().ok()?.len() < bytes as u64 {
         return None;
     }
+
     // SAFETY: a new mapping anywhere (no address is asked for) overlaps nothing; the descriptor is
     // open, and the kernel checks the rest.
-    let at = unsafe {
+    let address = unsafe {
         mmap(
             std::ptr::null_mut(),
             bytes,
@@ -57,23 +60,24 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
             0,
         )
     };
-    if at.is_null() || at as isize == -1 {
+    if address.is_null() || address as isize == -1 {
         return None;
     }
+
     // SAFETY: the mapping is page-aligned, that long, readable and writable, and is never unmapped.
     // All bit patterns are numbers, and whoever else writes there, in this process or another, does
     // so by atomics or by the kernel's copies, which atomics allow. The file is sealed against
     // shrinking (`flight::make`), so that no access faults.
-    Some(unsafe { std::slice::from_raw_parts(at.cast::<AtomicU64>(), count) })
+    Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), count) })
 }
 
 /// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per
 /// number, before the process opens anything that could get the same number.
 pub fn inherited(number: c_int) -> Option<std::fs::File> {
     // This program seals no other file.
-    let seals = |seen: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(seen).ok();
-    let is_ours = |seen: BorrowedFd<'_>| {
-        seals(seen)?
+    let seals = |fd: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(fd).ok();
+    let is_ours = |fd: BorrowedFd<'_>| {
+        seals(fd)?
             .contains(SealFlags::SHRINK | SealFlags::GROW)
             .then_some(())
     };
@@ -82,10 +86,10 @@ pub fn inherited(number: c_int) -> Option<std::fs::File> {
 
 /// Like [`inherited`], for a Unix datagram socket.
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
-    inherited_if(number, |seen| {
+    inherited_if(number, |fd| {
         let kind = (
-            sockopt::socket_domain(seen).ok()?,
-            sockopt::socket_type(seen).ok()?,
+            sockopt::socket_domain(fd).ok()?,
+            sockopt::socket_type(fd).ok()?,
         );
         (kind == (AddressFamily::UNIX, SocketType::DGRAM)).then_some(())
     })
@@ -93,8 +97,8 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
 
 /// Like [`inherited_socket`], for a pipe.
 pub fn inherited_pipe(number: c_int) -> Option<OwnedFd> {
-    inherited_if(number, |seen| {
-        let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(seen).ok()?.st_mode);
+    inherited_if(number, |fd| {
+        let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(fd).ok()?.st_mode);
         kind.is_fifo().then_some(())
     })
 }
@@ -104,6 +108,7 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
     if number <= 2 {
         return None;
     }
+
     // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
     // open.
     is_ours(unsafe { BorrowedFd::borrow_raw(number) })?;
@@ -112,12 +117,12 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Causes a segmentation fault, as a bug would. For drills.
+/// Causes a segmentation fault, as a bug would. Drills use this.
 pub fn segfault() {
-    // An address in the first page, which no process maps.
-    let nowhere = std::hint::black_box(8_usize) as *const u64;
+    // The address is in the first page, which no process maps.
+    let unmapped = std::hint::black_box(8_usize) as *const u64;
     // SAFETY: none. This access must fail. It touches no mapped memory and ends the process.
-    let _never = std::hint::black_box(unsafe { std::ptr::read_volatile(nowhere) });
+    let _never = std::hint::black_box(unsafe { std::ptr::read_volatile(unmapped) });
 }
 
 #[cfg(test)]

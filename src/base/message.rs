@@ -6,14 +6,14 @@ use std::fmt::Display;
 
 const UNCHANGED: &str = "; nothing was changed";
 
-/// The first clause of a message.
+/// Returns the first clause of a message, which is its cause.
 pub fn cause(error: impl Display) -> String {
     let mut text = error.to_string();
     text.truncate(text.find("; ").unwrap_or(text.len()));
     text
 }
 
-/// The cause and the advice.
+/// Returns a message without the outcome "nothing was changed", which leaves its cause and advice.
 pub fn without_outcome(error: impl Display) -> String {
     error.to_string().replace(UNCHANGED, "")
 }

@@ -5,17 +5,18 @@
 const IN_CODE: &str = "ringfort_";
 const FOR_USERS: &str = "ringfort::";
 
-fn is_in_name(c: char) -> bool {
+fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// A log target or a frame of a backtrace, with each of our crates named as users know it.
+/// Rewrites a log target or a frame of a backtrace, so that each of our crates has the name that
+/// users see.
 pub fn for_users(text: &str) -> String {
     let mut shown = String::with_capacity(text.len() + 8);
     let mut rest = text;
     while let Some((before, after)) = rest.split_once(IN_CODE) {
         shown.push_str(before);
-        let is_inside_a_path = shown.ends_with(|c: char| is_in_name(c) || c == ':');
+        let is_inside_a_path = shown.ends_with(|c: char| is_identifier_char(c) || c == ':');
         shown.push_str(if is_inside_a_path { IN_CODE } else { FOR_USERS });
         rest = after;
     }
@@ -29,7 +30,7 @@ pub fn filter_for_code(filter: &str) -> String {
     for directive in filter.split(',').map(str::trim_start) {
         // A comma between the fields of a span has cut this directive in two.
         let is_cut = directive.contains('[') && !directive.contains(']');
-        if let Some(in_crate) = directive.strip_prefix(FOR_USERS).filter(|_| !is_cut) {
+        if !is_cut && let Some(in_crate) = directive.strip_prefix(FOR_USERS) {
             all = format!("{all},{IN_CODE}{in_crate}");
         }
     }

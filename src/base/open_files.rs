@@ -32,20 +32,20 @@ pub fn limit() -> usize {
 }
 
 /// When the limit was last hit, in steady milliseconds. 0 means never.
-static MET_MS: AtomicU64 = AtomicU64::new(0);
+static LAST_HIT_MS: AtomicU64 = AtomicU64::new(0);
 
 /// Records an error from `open` or `accept` if it means that descriptors ran out.
 pub fn note(error: &io::Error) {
     let errno = rustix::io::Errno::from_io_error(error);
     if errno == Some(rustix::io::Errno::MFILE) || errno == Some(rustix::io::Errno::NFILE) {
-        MET_MS.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
+        LAST_HIT_MS.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
     }
 }
 
 /// Whether the limit was hit within `window`.
 pub fn met_within(window: Duration) -> bool {
-    let met_ms = MET_MS.load(Ordering::Relaxed);
-    met_ms > 0 && SteadyTime::from_millis(met_ms).elapsed() <= window
+    let last_hit_ms = LAST_HIT_MS.load(Ordering::Relaxed);
+    last_hit_ms > 0 && SteadyTime::from_millis(last_hit_ms).elapsed() <= window
 }
 
 #[cfg(test)]

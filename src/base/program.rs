@@ -4,17 +4,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The kernel's link to the running program. It works even if the file is gone.
-const OWN: &str = "/proc/self/exe";
-/// Follows the path of a file that was removed or replaced (proc(5)).
-const GONE: &str = " (deleted)";
+const PROC_SELF_EXE: &str = "/proc/self/exe";
+/// The kernel appends this to the path of a file that was removed or replaced (proc(5)).
+const DELETED_SUFFIX: &str = " (deleted)";
 /// Where `ringfort install` puts the program.
 pub const INSTALLED: &str = "/usr/local/bin/ringfort";
-/// Every file and directory that `ringfort install` has made, a path a line.
+/// The file that lists every file and directory that `ringfort install` has made, one path per
+/// line.
 pub const INSTALLED_LIST: &str = "/etc/ringfort/installed";
 /// Where the Debian package puts the program.
 pub const PACKAGED: &str = "/usr/bin/ringfort";
 
-/// Whether the Debian package is installed on this machine, whichever program asks.
+/// Whether the Debian package is installed on this machine, even if this program is not from it.
 pub fn is_packaged() -> bool {
     [PACKAGED, "/usr/lib/systemd/system/ringfort.service"]
         .iter()
@@ -26,8 +27,8 @@ pub fn is_packaged() -> bool {
 /// program was started.
 pub fn own() -> io::Result<PathBuf> {
     match std::env::current_exe() {
-        Ok(path) if is_gone(&path.to_string_lossy()).is_none() => Ok(path),
-        Ok(_) => Ok(PathBuf::from(OWN)),
+        Ok(path) if strip_deleted_suffix(&path.to_string_lossy()).is_none() => Ok(path),
+        Ok(_) => Ok(PathBuf::from(PROC_SELF_EXE)),
         Err(error) => std::env::args_os().next().map(PathBuf::from).ok_or(error),
     }
 }
@@ -35,11 +36,11 @@ pub fn own() -> io::Result<PathBuf> {
 /// The path of this program's file, if that was removed or replaced since the start. Does not touch
 /// the disk.
 pub fn replaced() -> Option<String> {
-    is_gone(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
+    strip_deleted_suffix(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
 }
 
-fn is_gone(path: &str) -> Option<&str> {
-    path.strip_suffix(GONE)
+fn strip_deleted_suffix(path: &str) -> Option<&str> {
+    path.strip_suffix(DELETED_SUFFIX)
 }
 
 #[cfg(test)]
@@ -47,11 +48,14 @@ mod tests {
     #[test]
     fn a_file_that_is_gone_is_told_from_one_that_is_there() {
         assert_eq!(
-            super::is_gone("/usr/bin/ringfort (deleted)"),
+            super::strip_deleted_suffix("/usr/bin/ringfort (deleted)"),
             Some("/usr/bin/ringfort")
         );
         assert_eq!(
-            (super::is_gone("/usr/bin/ringfort"), super::replaced()),
+            (
+                super::strip_deleted_suffix("/usr/bin/ringfort"),
+                super::replaced()
+            ),
             (None, None)
         );
         assert_eq!(super::own().unwrap(), std::env::current_exe().unwrap());

@@ -17,27 +17,30 @@ pub struct Proxy {
 }
 
 impl FromStr for Proxy {
-    /// It never quotes the text, which may have a password.
+    /// The error never quotes the text, because the text may contain a password.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const FORM: &str = "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign";
         let rest = text.strip_prefix("http://").ok_or(FORM)?;
-        let (login, place) = rest
-            .rsplit_once('@')
-            .map_or((None, rest), |(login, place)| (Some(login), place));
-        let (host, port) = host_and_port(place.trim_end_matches('/')).ok_or(FORM)?;
-        // Other signs would keep `redact` from finding the whole password.
+        let (login, address) = match rest.rsplit_once('@') {
+            Some((login, address)) => (Some(login), address),
+            None => (None, rest),
+        };
+        let (host, port) = host_and_port(address.trim_end_matches('/')).ok_or(FORM)?;
+
+        // Other characters would keep `redact` from finding the whole password.
         let is_plain = |login: &str| {
             login
                 .bytes()
-                .all(|it| it.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&it))
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&byte))
         };
         if login.is_some_and(|login| !is_plain(login) || !login.contains(':')) {
             return Err(
                 "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash",
             );
         }
+
         Ok(Self {
             host: host.to_owned(),
             port,
@@ -71,7 +74,7 @@ pub fn is_host(text: &str) -> bool {
             !text.is_empty()
                 && text
                     .bytes()
-                    .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
         }
     }
 }
@@ -87,9 +90,9 @@ pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-    [host, &address]
-        .iter()
-        .any(|it| *it == entry || entry.starts_with('.') && it.ends_with(&entry))
+    [host, &address].iter().any(|candidate| {
+        *candidate == entry || entry.starts_with('.') && candidate.ends_with(&entry)
+    })
 }
 
 #[cfg(test)]

@@ -12,21 +12,21 @@ use std::{io, thread};
 use crate::time::{self, Uptime};
 use crate::{flight, tasks, tick};
 
-/// Every second beat falls on a tick of the periodic checks.
-const BEAT: Duration = Duration::from_millis(125);
+/// With this interval, every second beat falls on a tick of the periodic checks.
+const BEAT_INTERVAL: Duration = Duration::from_millis(125);
 /// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this
 /// long.
 pub const STANDSTILL: Duration = Duration::from_millis(500);
 /// For this long after a pause, requests that waited during it may still arrive.
-const AFTERMATH: Duration = Duration::from_millis(200);
+const RESUME_WINDOW: Duration = Duration::from_millis(200);
 
 /// The time of the last beat, in milliseconds. 0 means none.
 static LAST_BEAT: AtomicU64 = AtomicU64::new(0);
 /// When the last pause ended. 0 means none.
-static ENDED: AtomicU64 = AtomicU64::new(0);
+static LAST_PAUSE_END: AtomicU64 = AtomicU64::new(0);
 /// How long the last pause lasted.
-static LASTED: AtomicU64 = AtomicU64::new(0);
-static COUNT: AtomicU64 = AtomicU64::new(0);
+static LAST_PAUSE_MS: AtomicU64 = AtomicU64::new(0);
+static PAUSE_COUNT: AtomicU64 = AtomicU64::new(0);
 
 fn encode(at: Uptime) -> u64 {
     // Never 0, which means that there was no beat yet.
@@ -39,26 +39,28 @@ fn decode(stored: u64) -> Option<Uptime> {
 
 /// Starts the heartbeat thread, once. No pause is detected before this call.
 pub fn begin() -> io::Result<()> {
-    static BEGUN: OnceLock<()> = OnceLock::new();
-    if BEGUN.set(()).is_err() {
+    static STARTED: OnceLock<()> = OnceLock::new();
+    if STARTED.set(()).is_err() {
         return Ok(());
     }
+
     LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
     thread::Builder::new().name("pulse".to_owned()).spawn(|| {
         let mut polls = 0;
         loop {
             beat(&mut polls);
-            tick::park(BEAT);
+            tick::park(BEAT_INTERVAL);
         }
     })?;
     Ok(())
 }
 
-/// One beat. `polls` holds [`tasks::polls`] as of the previous beat.
+/// Records one heartbeat. `polls` holds [`tasks::polls`] as of the previous one.
 pub(crate) fn beat(polls: &mut u64) {
     let _counted = standstills();
     flight::beat_process();
     LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
+
     // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that
     // is no hang.
     let now = tasks::polls();
@@ -67,32 +69,35 @@ pub(crate) fn beat(polls: &mut u64) {
     }
 }
 
-/// Counts the pauses of this process. A request that arrived under another count predates a pause.
+/// Returns how many pauses this process has had, including one that has just ended. A request that
+/// arrived under a lower count predates a pause.
 #[must_use]
 pub fn standstills() -> u64 {
     let last = LAST_BEAT.load(Ordering::SeqCst);
     let now = encode(Uptime::now());
-    let still = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
+    let was_paused = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
+
     // Only one of the threads that notice the pause counts it.
-    if still
+    if was_paused
         && LAST_BEAT
             .compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst)
             .is_ok()
     {
-        LASTED.store(now.saturating_sub(last), Ordering::SeqCst);
-        ENDED.store(now, Ordering::SeqCst);
-        return COUNT.fetch_add(1, Ordering::SeqCst) + 1;
+        LAST_PAUSE_MS.store(now.saturating_sub(last), Ordering::SeqCst);
+        LAST_PAUSE_END.store(now, Ordering::SeqCst);
+        return PAUSE_COUNT.fetch_add(1, Ordering::SeqCst) + 1;
     }
-    COUNT.load(Ordering::SeqCst)
+
+    PAUSE_COUNT.load(Ordering::SeqCst)
 }
 
 /// The length of the last pause if it ended less than `age` ago, else zero.
 pub fn stood_still_within(age: Duration) -> Duration {
     let _noticed = standstills();
-    let ended = ENDED.load(Ordering::SeqCst);
+    let ended = LAST_PAUSE_END.load(Ordering::SeqCst);
     let is_within = decode(ended).is_some_and(|ended| Uptime::now() < ended + age);
     if is_within {
-        Duration::from_millis(LASTED.load(Ordering::SeqCst))
+        Duration::from_millis(LAST_PAUSE_MS.load(Ordering::SeqCst))
     } else {
         Duration::ZERO
     }
@@ -101,6 +106,6 @@ pub fn stood_still_within(age: Duration) -> Duration {
 /// Whether the process has just resumed, so that arriving requests may have waited.
 pub fn just_stood_still() -> bool {
     let _noticed = standstills();
-    let ended = ENDED.load(Ordering::SeqCst);
-    decode(ended).is_some_and(|ended| ended.elapsed() < AFTERMATH)
+    let ended = LAST_PAUSE_END.load(Ordering::SeqCst);
+    decode(ended).is_some_and(|ended| ended.elapsed() < RESUME_WINDOW)
 }

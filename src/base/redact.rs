@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// A secret: its `Debug` and `Display` say only that it is one. [`Redacted::reveal`] is the
-/// greppable way to use it.
+/// Wraps a secret, so that `Debug` and `Display` print only `[redacted]`. [`Redacted::reveal`] is
+/// the only way to read it, which makes every use easy to find.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Redacted<T>(T);
 
@@ -33,36 +33,38 @@ impl<T> fmt::Display for Redacted<T> {
 /// `user:password@host` remains. Also removes queries, because signed URLs carry their signature
 /// there.
 pub fn addresses(text: &str) -> String {
-    let text = &bare(text);
-    let ends =
+    let text = &redact_urls(text);
+    let is_delimiter =
         |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
+
     let mut parts = text.split('@').peekable();
-    let mut shown = String::with_capacity(text.len());
+    let mut redacted = String::with_capacity(text.len());
     while let Some(part) = parts.next() {
         if parts.peek().is_none() {
-            shown.push_str(part);
+            redacted.push_str(part);
             break;
         }
-        let begin = part.rfind(ends).map_or(0, |at| {
+
+        let begin = part.rfind(is_delimiter).map_or(0, |at| {
             at + part
                 .get(at..)
                 .and_then(|c| c.chars().next())
                 .map_or(1, char::len_utf8)
         });
-        let (before, who) = part.split_at(begin);
-        shown.push_str(before);
-        let is_login = who.strip_prefix("mailto:").unwrap_or(who).contains(':');
-        shown.push_str(if is_login { "…" } else { who });
-        shown.push('@');
+        let (before, user) = part.split_at(begin);
+        redacted.push_str(before);
+        let is_login = user.strip_prefix("mailto:").unwrap_or(user).contains(':');
+        redacted.push_str(if is_login { "…" } else { user });
+        redacted.push('@');
     }
-    shown
+    redacted
 }
 
 /// Replaces the value of a secret parameter in a saved address.
 const REMOVED: &str = "REMOVED";
 /// A parameter counts as a secret if its name, without dashes and underscores, ends with one of
 /// these.
-const SECRET_ENDS: [&str; 10] = [
+const SECRET_SUFFIXES: [&str; 10] = [
     "sig",
     "signature",
     "token",
@@ -74,20 +76,20 @@ const SECRET_ENDS: [&str; 10] = [
     "secretkey",
     "subscriptionkey",
 ];
-/// These count only as the whole name, because `zipcode` and `sortkey` are no secrets. Nor is
-/// `code=SE`.
+/// These count only as the whole name, because `zipcode` and `sortkey` are not secrets.
 const SECRET_NAMES: [&str; 5] = ["key", "code", "pwd", "pass", "auth"];
 
+/// A shorter value of a parameter in [`SECRET_NAMES`], as in `code=SE`, is not a secret.
 const SECRET_BYTES_MIN: usize = 6;
 
 fn is_secret(parameter: &str, value: &str) -> bool {
     let name = parameter.to_ascii_lowercase().replace(['-', '_'], "");
     SECRET_NAMES.contains(&name.as_str()) && value.len() >= SECRET_BYTES_MIN
-        || SECRET_ENDS.iter().any(|end| name.ends_with(end))
+        || SECRET_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
-/// An address without the values of the parameters that are named like secrets. The others may say
-/// what to fetch.
+/// Returns an address without the values of the parameters that are named like secrets. The other
+/// parameters stay, because they may select what to fetch.
 pub fn secret_parameters(address: &str) -> String {
     let Some((place, query)) = address
         .split_once('?')
@@ -95,6 +97,7 @@ pub fn secret_parameters(address: &str) -> String {
     else {
         return address.to_owned();
     };
+
     let parameters = query
         .split('&')
         .map(|parameter| match parameter.split_once('=') {
@@ -118,28 +121,30 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
 
 /// In full URLs, removes everything between the scheme and the host, whatever characters a password
 /// has, and every query.
-fn bare(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+fn redact_urls(text: &str) -> String {
+    let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((before, behind)) = rest.split_once("://") {
-        shown.push_str(before);
-        shown.push_str("://");
-        rest = behind;
-        if let Some(at) = login_end(behind) {
-            shown.push('…');
-            rest = behind.get(at..).unwrap_or_default();
+    while let Some((before, after)) = rest.split_once("://") {
+        redacted.push_str(before);
+        redacted.push_str("://");
+        rest = after;
+
+        if let Some(at) = login_end(after) {
+            redacted.push('…');
+            rest = after.get(at..).unwrap_or_default();
         }
+
         let end = rest
             .find(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
             .unwrap_or(rest.len());
-        let (address, behind) = rest.split_at(end);
+        let (address, after) = rest.split_at(end);
         if let Some((path, _query)) = address.split_once('?') {
-            shown.push_str(path);
-            shown.push_str("?…");
-            rest = behind;
+            redacted.push_str(path);
+            redacted.push_str("?…");
+            rest = after;
         }
     }
-    shown + rest
+    redacted + rest
 }
 
 /// The position of the `@` that ends the login, in the text that follows `://`.
@@ -151,10 +156,10 @@ fn login_end(text: &str) -> Option<usize> {
 
     // A colon that no port follows begins a password with an unescaped slash.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
-    let is_cut = after_ipv6
+    let has_slash_in_password = after_ipv6
         .split_once(':')
         .is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    if is_cut {
+    if has_slash_in_password {
         url.rfind('@')
     } else {
         authority.rfind('@')

@@ -8,16 +8,16 @@ use semver::Version;
 /// The oldest release that runs in one cluster with this one, and whose launcher can test it.
 pub const OLDEST_PEER: &str = "0.5.0";
 
-/// Lets a debug build pass for another release: tests need one to update to.
+/// The environment variable that makes a debug build report another release, because tests need one
+/// to update to.
 pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
 
+/// Returns the release number of this program.
 pub fn own() -> &'static str {
     static OWN: OnceLock<String> = OnceLock::new();
-    OWN.get_or_init(|| {
-        let pretended = std::env::var(PRETENDED)
-            .ok()
-            .filter(|_| cfg!(debug_assertions));
-        pretended.unwrap_or_else(|| env!("CARGO_PKG_VERSION").to_owned())
+    OWN.get_or_init(|| match std::env::var(PRETENDED) {
+        Ok(pretended) if cfg!(debug_assertions) => pretended,
+        Ok(_) | Err(_) => env!("CARGO_PKG_VERSION").to_owned(),
     })
 }
 
@@ -36,7 +36,7 @@ pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
 
-/// An invalid name is older than every release.
+/// Whether `this` is a newer release than `than`. An invalid name is older than every release.
 pub fn is_newer(this: &str, than: &str) -> bool {
     compare(this, than) == Ordering::Greater
 }

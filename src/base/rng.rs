@@ -1,4 +1,4 @@
-//! Randomness as an input: the only place that asks the operating system for entropy.
+//! Provides randomness. This is the only module that reads entropy from the operating system.
 
 use std::io;
 
@@ -13,7 +13,7 @@ pub fn array<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Never 0, because 0 means "none" in several formats.
+/// Returns a random number other than 0, because 0 means "none" in several formats.
 pub fn nonzero_u64() -> io::Result<u64> {
     loop {
         let number = u64::from_le_bytes(array()?);

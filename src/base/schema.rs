@@ -35,16 +35,18 @@ pub fn name(schema: &mut Schema) {
     schema.insert("maxLength".to_owned(), NAME_BYTES_MAX.into());
 }
 
-/// The field stays text, so that a command can show a word that only a newer node knows.
-pub fn one_of(words: &[&str]) -> impl Fn(&mut Schema) {
+/// Restricts a field to `values` in the schema. The field stays a string in the code, so that a
+/// command can show a value that only a newer node knows.
+pub fn one_of(values: &[&str]) -> impl Fn(&mut Schema) {
     move |schema| {
         if let Some(items) = items(schema) {
-            return one_of(words)(items);
+            return one_of(values)(items);
         }
+
         let is_nullable = schema.get("type").is_some_and(|types| types.is_array());
         schema.insert(
             "enum".to_owned(),
-            words
+            values
                 .iter()
                 .copied()
                 .map(Some)

@@ -21,6 +21,7 @@ impl Phrase {
     }
 }
 
+/// Normalises a text for comparison: lower case, no accents, and single spaces.
 fn fold(text: &str) -> String {
     let mut folded = String::with_capacity(text.len());
     for letter in DecomposingNormalizerBorrowed::new_nfd()
@@ -28,11 +29,12 @@ fn fold(text: &str) -> String {
         .chars()
     {
         match letter {
-            // Accents, and the backticks that pages show as another font.
+            // Accents are dropped, and so are backticks, which pages show as another font.
             '\u{300}'..='\u{36f}' | '`' => {}
-            _ if letter.is_whitespace() => folded.extend((!folded.ends_with(' ')).then_some(' ')),
+            _ if letter.is_whitespace() && folded.ends_with(' ') => {}
+            _ if letter.is_whitespace() => folded.push(' '),
             _ if letter.is_ascii() => folded.push(letter.to_ascii_lowercase()),
-            // Through the capital, ß is ss and ς is σ.
+            // Converting to upper case first folds ß to ss and ς to σ.
             _ => folded.extend(letter.to_uppercase().flat_map(char::to_lowercase)),
         }
     }

@@ -1,19 +1,20 @@
-//! Sizes as people type them.
+//! Parses and formats sizes in the form that people type.
 
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 const NO_LIMIT: &str = "none";
 
 /// Parses `64MiB`, `1GiB` or `512KiB`. An error names the expected form.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let form = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
+    let invalid_size = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
+
     let (_, factor) = UNITS
         .into_iter()
         .find(|(name, _)| *name == unit.trim())
-        .ok_or_else(form)?;
-    let number: u64 = number.parse().map_err(|_invalid| form())?;
-    number.checked_mul(factor).ok_or_else(form)
+        .ok_or_else(invalid_size)?;
+    let number: u64 = number.parse().map_err(|_invalid| invalid_size())?;
+    number.checked_mul(factor).ok_or_else(invalid_size)
 }
 
 /// Like [`parse`], and `none` means 0.

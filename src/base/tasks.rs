@@ -16,15 +16,17 @@ pub mod request_queue;
 
 pub use meter::{Caught, Metered};
 
-/// Enough samples to cover the last minute.
-const TASK_SAMPLES: usize = 13;
+/// This many samples cover the last minute.
+const SAMPLES_MAX: usize = 13;
 
 /// What happens when a task fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// The task is restarted after a panic.
     Kept,
+    /// The task cannot be restarted, so a panic ends the process.
     Vital,
-    /// It just ends, as it eventually would anyway.
+    /// The task ends, as it eventually would anyway.
     Once,
     /// Like `Once`, on a blocking thread.
     Blocking,
@@ -42,23 +44,23 @@ impl Kind {
     }
 }
 
-/// All tasks of one name.
+/// The live counters that all tasks of one name share.
 #[derive(Debug)]
 pub struct TaskGroup {
     kind: Kind,
     running: AtomicUsize,
-    begun: AtomicU64,
+    starts: AtomicU64,
     failed: AtomicU64,
-    begun_again: AtomicU64,
+    restarts: AtomicU64,
     busy_ns: AtomicU64,
-    turns: AtomicU64,
+    polls: AtomicU64,
     longest_ns: AtomicU64,
-    last: Mutex<Last>,
+    last: Mutex<LatestEvents>,
 }
 
 #[derive(Debug, Default)]
-struct Last {
-    begun: WallTime,
+struct LatestEvents {
+    started_at: WallTime,
     failure: Option<Failure>,
 }
 
@@ -76,7 +78,7 @@ pub struct TaskStats {
     pub running: usize,
     pub begun: u64,
     pub failed: u64,
-    /// Restarts.
+    /// How often a task was restarted after a failure.
     pub begun_again: u64,
     /// When the last kept or vital task started.
     pub since: WallTime,
@@ -84,12 +86,13 @@ pub struct TaskStats {
     pub failure: Option<Failure>,
     /// Total busy time since the process started.
     pub busy: Duration,
+    /// How often the tasks were polled.
     pub turns: u64,
     /// The longest poll, during which no other task could use its thread.
     pub longest: Duration,
 }
 
-static ALL: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
+static GROUPS: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
 static SAMPLES: Mutex<VecDeque<Sample>> = Mutex::new(VecDeque::new());
 
 /// The total busy time of each name at one moment.
@@ -99,43 +102,44 @@ pub struct Sample {
     pub busy: BTreeMap<&'static str, Duration>,
 }
 
-fn all() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
-    ALL.get_or_init(RwLock::default)
+fn groups() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
+    GROUPS.get_or_init(RwLock::default)
 }
 
-/// The group for `name`. The first caller sets its kind.
+/// Returns the group for `name`, and creates it if necessary. The first caller sets its kind.
 pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
-    if let Some(known) = all()
+    if let Some(group) = groups()
         .read()
         .unwrap_or_else(PoisonError::into_inner)
         .get(name)
     {
-        return Arc::clone(known);
+        return Arc::clone(group);
     }
-    let fresh = || {
+
+    let new_group = || {
         Arc::new(TaskGroup {
             kind,
             running: AtomicUsize::new(0),
-            begun: AtomicU64::new(0),
+            starts: AtomicU64::new(0),
             failed: AtomicU64::new(0),
-            begun_again: AtomicU64::new(0),
+            restarts: AtomicU64::new(0),
             busy_ns: AtomicU64::new(0),
-            turns: AtomicU64::new(0),
+            polls: AtomicU64::new(0),
             longest_ns: AtomicU64::new(0),
             last: Mutex::default(),
         })
     };
     Arc::clone(
-        all()
+        groups()
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .entry(name)
-            .or_insert_with(fresh),
+            .or_insert_with(new_group),
     )
 }
 
 impl TaskGroup {
-    fn last(&self, change: impl FnOnce(&mut Last)) {
+    fn update_last(&self, change: impl FnOnce(&mut LatestEvents)) {
         change(&mut self.last.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
@@ -146,19 +150,19 @@ impl TaskGroup {
             at: WallTime::now(),
             why: why.to_owned(),
         };
-        self.last(|last| last.failure = Some(failure));
+        self.update_last(|last| last.failure = Some(failure));
     }
 
     /// Records a restart.
     pub fn begun_again(&self) {
-        self.begun_again.fetch_add(1, Ordering::Relaxed);
-        self.note_begin();
+        self.restarts.fetch_add(1, Ordering::Relaxed);
+        self.record_start();
     }
 
-    fn note_begin(&self) {
+    fn record_start(&self) {
         // Nobody needs the start time of per-request tasks, and the lock would be costly for them.
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
-            self.last(|last| last.begun = WallTime::now());
+            self.update_last(|last| last.started_at = WallTime::now());
         }
     }
 }
@@ -169,8 +173,8 @@ pub struct Counted(Arc<TaskGroup>);
 #[must_use]
 pub fn enter(group: Arc<TaskGroup>) -> Counted {
     group.running.fetch_add(1, Ordering::Relaxed);
-    group.begun.fetch_add(1, Ordering::Relaxed);
-    group.note_begin();
+    group.starts.fetch_add(1, Ordering::Relaxed);
+    group.record_start();
     Counted(group)
 }
 
@@ -180,11 +184,11 @@ impl Drop for Counted {
     }
 }
 
-/// One poll of a task.
+/// Measures one poll of a task, until it is dropped.
 pub struct Turn<'c> {
     group: &'c TaskGroup,
-    begun: Instant,
-    is_over: bool,
+    started_at: Instant,
+    has_returned: bool,
 }
 
 impl Counted {
@@ -193,89 +197,95 @@ impl Counted {
     pub fn turn(&self) -> Turn<'_> {
         Turn {
             group: &self.0,
-            begun: time::mono(),
-            is_over: false,
+            started_at: time::mono(),
+            has_returned: false,
         }
     }
 }
 
 impl Turn<'_> {
-    /// Marks the turn as ended without a panic.
+    /// Marks the poll as ended without a panic.
     pub fn over(mut self) {
-        self.is_over = true;
+        self.has_returned = true;
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        // Nanoseconds, because many turns are shorter than a microsecond and they add up.
-        let ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        // The unit is nanoseconds, because many polls are shorter than a microsecond and they add
+        // up.
+        let ns = u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.group.busy_ns.fetch_add(ns, Ordering::Relaxed);
-        self.group.turns.fetch_add(1, Ordering::Relaxed);
+        self.group.polls.fetch_add(1, Ordering::Relaxed);
+
         // A new maximum is rare, and a load is cheaper than an update.
         if ns > self.group.longest_ns.load(Ordering::Relaxed) {
             self.group.longest_ns.fetch_max(ns, Ordering::Relaxed);
         }
+
         // Kept and vital tasks record their own failures, with the message.
-        if !self.is_over && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
+        if !self.has_returned && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
             self.group.failed("a panic; the log has what it said");
         }
     }
 }
 
-/// Tasks running now.
+/// Returns how many tasks are running.
 pub fn running() -> usize {
-    let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    all.values()
+    let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
+    groups
+        .values()
         .map(|group| group.running.load(Ordering::Relaxed))
         .sum()
 }
 
-/// How often the runtime has polled a task so far. Blocking threads do not count: they go on when
-/// it hangs.
+/// How often the runtime has polled a task so far. Blocking threads do not count, because they
+/// continue while the runtime hangs.
 pub fn polls() -> u64 {
-    let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    all.values()
+    let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
+    groups
+        .values()
         .filter(|group| group.kind != Kind::Blocking)
-        .map(|group| group.turns.load(Ordering::Relaxed))
+        .map(|group| group.polls.load(Ordering::Relaxed))
         .sum()
 }
 
 /// The statistics of all groups, sorted by name.
 pub fn look() -> Vec<TaskStats> {
-    let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    let looked = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
+    let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
+    let stats_of = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
         let last = group.last.lock().unwrap_or_else(PoisonError::into_inner);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TaskStats {
             name,
             kind: group.kind,
             running: group.running.load(Ordering::Relaxed),
-            begun: read(&group.begun),
+            begun: read(&group.starts),
             failed: read(&group.failed),
-            begun_again: read(&group.begun_again),
-            since: last.begun,
+            begun_again: read(&group.restarts),
+            since: last.started_at,
             failure: last.failure.clone(),
             busy: Duration::from_nanos(read(&group.busy_ns)),
-            turns: read(&group.turns),
+            turns: read(&group.polls),
             longest: Duration::from_nanos(read(&group.longest_ns)),
         }
     };
-    all.iter().map(looked).collect()
+    groups.iter().map(stats_of).collect()
 }
 
 /// Records the current busy times for [`window`].
 pub fn sample() {
     let busy = look()
         .into_iter()
-        .map(|looked| (looked.name, looked.busy))
+        .map(|stats| (stats.name, stats.busy))
         .collect();
+
     let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
     samples.push_back(Sample {
         at: time::mono(),
         busy,
     });
-    while samples.len() > TASK_SAMPLES {
+    while samples.len() > SAMPLES_MAX {
         samples.pop_front();
     }
 }
@@ -289,13 +299,13 @@ pub fn window() -> Option<Sample> {
         .cloned()
 }
 
-/// A task that ends by itself, counted and measured under this name.
+/// Wraps a task that ends by itself, so that it is counted and measured under this name.
 pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Metered<T> {
     Metered::new(enter(group_named(name, Kind::Once)), task)
 }
 
-/// A task that the node cannot run without and that cannot be restarted. After a panic, `end` gets
-/// the name and the message, and must end the process.
+/// Wraps a task that the node cannot run without and that cannot be restarted. After a panic, `end`
+/// gets the name and the message, and must end the process.
 pub fn vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -311,9 +321,13 @@ pub fn vital<T: 'static>(
 
 /// The message of a panic, if its payload is text.
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without words".to_owned())
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else if let Some(text) = panic.downcast_ref::<String>() {
+        text.clone()
+    } else {
+        "a panic without words".to_owned()
+    }
 }
 
 #[cfg(test)]

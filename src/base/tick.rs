@@ -18,14 +18,13 @@ pub fn park(period: Duration) {
 
 fn next_at(period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
+
     let now = Instant::now();
-    now + rest_of(
-        period,
-        now.saturating_duration_since(*ORIGIN.get_or_init(|| now)),
-    )
+    let origin = *ORIGIN.get_or_init(|| now);
+    now + time_to_next_tick(period, now.saturating_duration_since(origin))
 }
 
-fn rest_of(period: Duration, elapsed: Duration) -> Duration {
+fn time_to_next_tick(period: Duration, elapsed: Duration) -> Duration {
     period - Duration::from_nanos_u128(elapsed.as_nanos() % period.as_nanos())
 }
 
@@ -44,7 +43,7 @@ impl Ticks {
         }
     }
 
-    /// Returns how late the tick is.
+    /// Waits for the next tick, and returns how late it is.
     pub async fn tick(&mut self) -> Duration {
         tokio::time::sleep_until(self.due).await;
         std::mem::replace(&mut self.due, next_at(self.period)).elapsed()
@@ -53,13 +52,16 @@ impl Ticks {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, rest_of};
+    use super::{Duration, time_to_next_tick};
 
     #[test]
     fn timers_that_begin_apart_end_together() {
         let ms = Duration::from_millis;
         for (period, elapsed) in [(250, 2750), (250, 2999), (500, 2600), (1000, 2000)] {
-            assert_eq!(ms(elapsed) + rest_of(ms(period), ms(elapsed)), ms(3000));
+            assert_eq!(
+                ms(elapsed) + time_to_next_tick(ms(period), ms(elapsed)),
+                ms(3000)
+            );
         }
     }
 }

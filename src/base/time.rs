@@ -1,5 +1,5 @@
-//! Time as an input: the only place that reads a clock. Each clock has its own type, so that two
-//! cannot be mixed.
+//! Provides the time. This is the only module that reads a clock. Each clock has its own type, so
+//! that two cannot be mixed.
 //!
 //! The wall clock can jump. It dates events, expires values and orders concurrent writes to `lww`
 //! buckets. Timeouts and leases use the monotonic clocks.
@@ -24,7 +24,7 @@ pub fn move_wall(by_ms: i64) {
     MOVED_MS.store(by_ms, Ordering::Relaxed);
 }
 
-/// What [`move_wall`] has set.
+/// Returns the shift that [`move_wall`] has set.
 pub fn moved_ms() -> i64 {
     MOVED_MS.load(Ordering::Relaxed)
 }
@@ -57,8 +57,8 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the
-/// year 9999.
+/// Formats milliseconds since 1970 as `2026-11-20T15:36:30.123Z` (RFC 3339, UTC), up to the end of
+/// the year 9999.
 pub fn rfc3339(wall_ms: u64) -> String {
     const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
@@ -76,7 +76,9 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
             .as_millis(),
     )
     .ok()?;
-    // jiff reads further forms, such as leap seconds and offsets.
+
+    // jiff accepts further forms, such as leap seconds and offsets, so compare the text with what
+    // `rfc3339` writes.
     let (whole, fraction) = utc.split_at_checked(19)?;
     let is_fraction = fraction
         .bytes()

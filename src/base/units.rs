@@ -5,7 +5,7 @@ use std::borrow::Borrow;
 /// Units of a size, each 1024 times the one before.
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-/// `12 B`, `3.4 KiB`, `567 MiB`, `74 GiB`: two or three digits in the unit that fits.
+/// Formats a size in the largest unit that fits: `12 B`, `3.4 KiB`, `567 MiB`.
 pub fn size(bytes: impl Borrow<u64>) -> String {
     let bytes = *bytes.borrow();
     let mut unit = 0;
@@ -13,6 +13,7 @@ pub fn size(bytes: impl Borrow<u64>) -> String {
     while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
         (unit, scale) = (unit + 1, scale * 1024);
     }
+
     let name = UNITS.get(unit).copied().unwrap_or_default();
     let tenths = u128::from(bytes) * 10 / u128::from(scale);
     match (unit, tenths) {
@@ -22,7 +23,7 @@ pub fn size(bytes: impl Borrow<u64>) -> String {
     }
 }
 
-/// `1,234,567`.
+/// Formats a number with thousands separators: `1,234,567`.
 pub fn count(number: impl Borrow<u64>) -> String {
     let digits = number.borrow().to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
@@ -35,7 +36,8 @@ pub fn count(number: impl Borrow<u64>) -> String {
     grouped
 }
 
-/// `40 s`, `2 min`, `3 h`, `5 days`: the largest unit that fits, rounded down.
+/// Formats a duration in the largest unit that fits, rounded down: `40 s`, `2 min`, `3 h`, `5
+/// days`.
 pub fn duration(seconds: impl Borrow<u64>) -> String {
     match *seconds.borrow() {
         seconds @ 0..60 => format!("{seconds} s"),
@@ -45,7 +47,7 @@ pub fn duration(seconds: impl Borrow<u64>) -> String {
     }
 }
 
-/// `850 µs`, `4.2 ms`, `1.5 s`.
+/// Formats a latency that is given in microseconds: `850 µs`, `4.2 ms`, `1.5 s`.
 pub fn latency(us: impl Borrow<u64>) -> String {
     match *us.borrow() {
         us @ 0..1000 => format!("{us} µs"),
@@ -54,7 +56,7 @@ pub fn latency(us: impl Borrow<u64>) -> String {
     }
 }
 
-/// `40 s`, `2 min 5 s`, `5 days 3 h`: the two largest units that fit.
+/// Formats a duration in the two largest units that fit: `40 s`, `2 min 5 s`, `5 days 3 h`.
 pub fn lasting(ms: u64) -> String {
     let seconds = ms / 1000;
     let minutes = ms / 60_000;
@@ -67,7 +69,8 @@ pub fn lasting(ms: u64) -> String {
     }
 }
 
-/// A duration in the largest unit that says it whole, as it can be typed again: `30d`.
+/// Formats a duration in the largest unit that divides it, in a form that [`parse_duration_ms`]
+/// reads: `30d`.
 pub fn short_duration(ms: u64) -> String {
     let units = [
         (86_400_000, "d"),
@@ -78,17 +81,17 @@ pub fn short_duration(ms: u64) -> String {
     let whole = units
         .into_iter()
         .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
-    whole.map_or_else(
-        || format!("{ms}ms"),
-        |(unit, name)| format!("{}{name}", ms / unit),
-    )
+    match whole {
+        Some((unit, name)) => format!("{}{name}", ms / unit),
+        None => format!("{ms}ms"),
+    }
 }
 
-/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused:
-/// is it seconds?
+/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused,
+/// because it is ambiguous.
 ///
 /// # Errors
-/// A sentence saying what is expected.
+/// The error is a sentence that describes the expected form.
 pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
@@ -109,6 +112,7 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
             ));
         }
     };
+
     let number: u64 = number.parse().map_err(|error| {
         format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d")
     })?;

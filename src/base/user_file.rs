@@ -33,8 +33,8 @@ fn descriptor(path: &Path) -> Option<usize> {
     })
 }
 
-/// Opening a standard stream by its name would lose its position, and fails for a socket or another
-/// user's pipe.
+/// Duplicates the descriptor of a standard stream. Opening the stream by its name would lose its
+/// position, and fails for a socket or another user's pipe.
 fn duplicate(stream: impl AsFd) -> io::Result<File> {
     stream.as_fd().try_clone_to_owned().map(File::from)
 }
@@ -53,7 +53,8 @@ pub fn is_stdout(path: &Path) -> bool {
 
 /// Whether a path names a descriptor, a pipe or a device, so that no other file belongs beside it.
 pub fn is_stream(path: &Path) -> bool {
-    let is_special = fs::metadata(path).is_ok_and(|about| !about.is_file() && !about.is_dir());
+    let is_special =
+        fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
     path == Path::new("-") || descriptor(path).is_some() || is_special
 }
 
@@ -100,7 +101,8 @@ pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
 /// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it,
 /// counts as new.
 pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0)
+    if !is_stream(path)
+        && fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
     {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
@@ -114,19 +116,21 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// [`Output::finish`].
 pub struct Output {
     file: File,
-    kind: Kind,
+    kind: OutputKind,
 }
 
-enum Kind {
+enum OutputKind {
     Stream,
     /// A regular file that cannot be replaced. It keeps its old content until the first write.
     InPlace {
-        is_emptied: bool,
+        is_truncated: bool,
     },
+    /// A regular file that is written as `part`, and renamed to `target` at the end.
     Staged {
         part: PathBuf,
         target: PathBuf,
-        /// The part outlives a failure.
+        /// Whether the `.part` file is kept after a failure, so that a later command can continue
+        /// it.
         resumes: bool,
     },
 }
@@ -144,21 +148,21 @@ impl Output {
         Self::open(path, Privacy::Public, true)
     }
 
-    /// Passes on what an interrupted command has written.
-    pub fn read_kept(&mut self, mut each: impl FnMut(&[u8])) -> io::Result<()> {
-        let mut piece = vec![0; 64 * 1024];
-        while matches!(self.kind, Kind::Staged { .. }) {
-            match self.file.read(&mut piece)? {
+    /// Calls `on_chunk` with the content that an interrupted command has written.
+    pub fn read_kept(&mut self, mut on_chunk: impl FnMut(&[u8])) -> io::Result<()> {
+        let mut chunk = vec![0; 64 * 1024];
+        while matches!(self.kind, OutputKind::Staged { .. }) {
+            match self.file.read(&mut chunk)? {
                 0 => break,
-                len => each(piece.split_at(len).0),
+                len => on_chunk(chunk.split_at(len).0),
             }
         }
         Ok(())
     }
 
-    /// Takes back all that was written. Returns false for a stream, where that is impossible.
+    /// Discards all that was written. Returns false for a stream, where that is impossible.
     pub fn clear(&mut self) -> io::Result<bool> {
-        if matches!(self.kind, Kind::Stream) {
+        if matches!(self.kind, OutputKind::Stream) {
             return Ok(false);
         }
         self.file.set_len(0)?;
@@ -169,8 +173,9 @@ impl Output {
         let target = follow_links(path)?;
         let stream = |file| Self {
             file,
-            kind: Kind::Stream,
+            kind: OutputKind::Stream,
         };
+
         match descriptor(&target) {
             _ if is_stdout(&target) => return duplicate(io::stdout()).map(stream),
             Some(2) => return duplicate(io::stderr()).map(stream),
@@ -182,7 +187,8 @@ impl Output {
             }
             _ => {}
         }
-        let file = match open_exactly(&target, OFlags::WRONLY, 0) {
+
+        let file = match open_no_follow(&target, OFlags::WRONLY, 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Self::stage(target, privacy, None, resumes);
             }
@@ -192,6 +198,7 @@ impl Output {
         if !old.is_file() {
             return Ok(stream(file));
         }
+
         match Self::stage(target, privacy, Some(&old), resumes) {
             Err(error)
                 if [
@@ -200,10 +207,12 @@ impl Output {
                 ]
                 .contains(&error.kind()) =>
             {
-                restrict(&file, privacy)?;
+                restrict_mode(&file, privacy)?;
                 Ok(Self {
                     file,
-                    kind: Kind::InPlace { is_emptied: false },
+                    kind: OutputKind::InPlace {
+                        is_truncated: false,
+                    },
                 })
             }
             staged => staged,
@@ -218,35 +227,43 @@ impl Output {
         resumes: bool,
     ) -> io::Result<Self> {
         let part = with_suffix(&target, ".part");
-        let left = open_exactly(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
-        if left.is_ok_and(|left| matches!(left.try_lock(), Err(TryLockError::WouldBlock))) {
+        let leftover = open_no_follow(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
+        if leftover
+            .is_ok_and(|leftover| matches!(leftover.try_lock(), Err(TryLockError::WouldBlock)))
+        {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 "another command is writing this file",
             ));
         }
+
         let mode = if privacy == Privacy::Secret || old.is_some() {
             0o600
         } else {
             0o666
         };
-        let file = match resumes.then(|| open_own(&part)).flatten() {
-            Some(left) => left,
+        let resumed = if resumes { open_own(&part) } else { None };
+        let file = match resumed {
+            Some(leftover) => leftover,
             None => {
                 let _none = fs::remove_file(&part);
-                open_exactly(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
+                open_no_follow(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
             }
         };
         let _unsupported = file.try_lock();
+
         let output = Self {
             file,
-            kind: Kind::Staged {
+            kind: OutputKind::Staged {
                 part,
                 target,
                 resumes,
             },
         };
-        if let Some(old) = old.filter(|_| privacy == Privacy::Public) {
+
+        if let Some(old) = old
+            && privacy == Privacy::Public
+        {
             fchown(&output.file, Some(old.uid()), Some(old.gid()))?;
             output
                 .file
@@ -255,30 +272,31 @@ impl Output {
         Ok(output)
     }
 
-    fn empty_once(&mut self) -> io::Result<()> {
-        if let Kind::InPlace {
-            is_emptied: is_emptied @ false,
+    fn truncate_once(&mut self) -> io::Result<()> {
+        if let OutputKind::InPlace {
+            is_truncated: is_truncated @ false,
         } = &mut self.kind
         {
             self.file.set_len(0)?;
-            *is_emptied = true;
+            *is_truncated = true;
         }
         Ok(())
     }
 
     /// Makes a regular file durable under its name.
     pub fn finish(mut self) -> io::Result<()> {
-        self.empty_once()?;
-        if !matches!(self.kind, Kind::Stream) {
+        self.truncate_once()?;
+        if !matches!(self.kind, OutputKind::Stream) {
             self.file.sync_all()?;
         }
-        let Kind::Staged { part, target, .. } = &self.kind else {
+
+        let OutputKind::Staged { part, target, .. } = &self.kind else {
             return Ok(());
         };
         match fs::rename(part, target) {
             // The target is a mount point, such as a single file in a container.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                let mut mounted = open_exactly(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
+                let mut mounted = open_no_follow(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
                 let _not_the_owner = mounted.set_permissions(self.file.metadata()?.permissions());
                 self.file.rewind()?;
                 io::copy(&mut self.file, &mut mounted)?;
@@ -286,27 +304,30 @@ impl Output {
             }
             renamed => renamed?,
         }
+
         // A directory may be writable and not readable, and some network file systems cannot sync
         // one.
         let _best_effort =
             File::open(directory_of(target)).and_then(|directory| directory.sync_all());
-        self.kind = Kind::Stream;
+        self.kind = OutputKind::Stream;
         Ok(())
     }
 }
 
-/// Opens a regular file of this user. Another user could have placed any other there, and change it
-/// later.
+/// Opens `path` only if it is a regular file of this user with a single link. Any other file could
+/// have been placed there by another user, who could change it later.
 fn open_own(path: &Path) -> Option<File> {
-    let file = open_exactly(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
-    let about = file.metadata().ok()?;
-    (about.is_file() && about.nlink() == 1 && about.uid() == rustix::process::geteuid().as_raw())
-        .then_some(file)
+    let file = open_no_follow(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
+    let metadata = file.metadata().ok()?;
+    (metadata.is_file()
+        && metadata.nlink() == 1
+        && metadata.uid() == rustix::process::geteuid().as_raw())
+    .then_some(file)
 }
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.empty_once()?;
+        self.truncate_once()?;
         self.file.write(bytes)
     }
 
@@ -317,8 +338,12 @@ impl Write for Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        if let Kind::Staged { part, resumes, .. } = &self.kind
-            && !(*resumes && self.file.metadata().is_ok_and(|about| about.len() > 0))
+        if let OutputKind::Staged { part, resumes, .. } = &self.kind
+            && !(*resumes
+                && self
+                    .file
+                    .metadata()
+                    .is_ok_and(|metadata| metadata.len() > 0))
         {
             let _gone = fs::remove_file(part);
         }
@@ -333,17 +358,18 @@ pub fn write_with_directories(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Keeps a secret out of a file that everybody can read.
-fn restrict(file: &File, privacy: Privacy) -> io::Result<()> {
-    let is_open = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
-    if is_open && file.set_permissions(Permissions::from_mode(0o600)).is_err() {
+fn restrict_mode(file: &File, privacy: Privacy) -> io::Result<()> {
+    let is_exposed = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
+    if is_exposed && file.set_permissions(Permissions::from_mode(0o600)).is_err() {
         let advice = "every user can read this file; its owner must run `chmod o-r` on it first";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
     }
     Ok(())
 }
 
-/// Fails if somebody has put a symbolic link there since [`follow_links`] looked.
-fn open_exactly(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
+/// Opens a file without following a symbolic link, so it fails if somebody has put one there since
+/// [`follow_links`] resolved the path.
+fn open_no_follow(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(mode))?.into())
 }
@@ -354,57 +380,68 @@ fn directory_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-/// Only the kernel can follow a link such as `/proc/1/fd/1`, which may lead to a pipe.
+/// Whether a path is a link such as `/proc/1/fd/1`. Only the kernel can follow it, because it may
+/// lead to a pipe.
 fn is_kernel_link(path: &Path) -> bool {
     descriptor(path).is_some() || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
-/// For root, applies the rule of [`follow_links`] to the directories above a file too.
+/// For root, applies the rule of [`check_link_owners`] to the directories above a file too.
 fn check_directories(path: &Path) -> io::Result<()> {
     // The kernel can resolve a link that `is_dir`, so the recursion ends.
     match path
         .ancestors()
         .skip(1)
-        .find(|above| above.is_symlink() && above.is_dir())
+        .find(|ancestor| ancestor.is_symlink() && ancestor.is_dir())
     {
         Some(link) if rustix::process::geteuid().is_root() => follow_links(link).map(drop),
         Some(_) | None => Ok(()),
     }
 }
 
-/// The file that a chain of symbolic links ends at. It need not exist.
+/// Returns the file at which a chain of symbolic links ends. The file need not exist.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
-    let mut strangers = Vec::new();
+    let mut foreign_owners = Vec::new();
+
     for _ in 0..LINKS_MAX {
         check_directories(&path)?;
-        let link = fs::symlink_metadata(&path)
-            .ok()
-            .filter(Metadata::is_symlink);
-        let Some(link) = link.filter(|_| !is_stdout(&path) && !is_kernel_link(&path)) else {
-            // Otherwise the service's user could plant a link and have root overwrite any file.
-            let owner = fs::metadata(&path)
-                .or_else(|_new| fs::metadata(directory_of(&path)))
-                .map(|about| about.uid())
-                .ok();
-            if strangers.iter().any(|stranger| Some(*stranger) != owner) {
-                let advice = format!(
-                    "it is another user's link to {}; name that file if you mean it",
-                    path.display()
-                );
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
+        let link = match fs::symlink_metadata(&path) {
+            Ok(link) if link.is_symlink() && !is_stdout(&path) && !is_kernel_link(&path) => link,
+            Ok(_) | Err(_) => {
+                check_link_owners(&path, &foreign_owners)?;
+                return Ok(path);
             }
-            return Ok(path);
         };
-        strangers.extend(
-            Some(link.uid())
-                .filter(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)),
-        );
-        // Without a final slash, which would hide that the target is a link too.
+
+        if ![0, rustix::process::geteuid().as_raw()].contains(&link.uid()) {
+            foreign_owners.push(link.uid());
+        }
+
+        // Collecting the components removes a final slash, which would hide that the target is a
+        // link too.
         path = directory_of(&path)
             .join(fs::read_link(&path)?)
             .components()
             .collect();
     }
     Err(Errno::LOOP.into())
+}
+
+/// Fails unless each user in `link_owners` also owns `target`, or its directory if the target is
+/// new. Otherwise the service's user could plant a link and have root overwrite any file.
+fn check_link_owners(target: &Path, link_owners: &[u32]) -> io::Result<()> {
+    let target_owner = fs::metadata(target)
+        .or_else(|_new| fs::metadata(directory_of(target)))
+        .map(|metadata| metadata.uid())
+        .ok();
+
+    if link_owners.iter().any(|owner| Some(*owner) != target_owner) {
+        let advice = format!(
+            "it is another user's link to {}; name that file if you mean it",
+            target.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
+    }
+    Ok(())
 }

@@ -19,7 +19,7 @@ use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::units;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
-use ringfort_cluster::members::{MemberView, state_for_people};
+use ringfort_cluster::members::{MemberView, state_for_display};
 use ringfort_cluster::plan::{MemberChange, Removal};
 use ringfort_cluster::ring::{HandoffView, HealthCounts, PauseView, Phases, RingView};
 use ringfort_diagnostics::status::Status;
@@ -196,7 +196,7 @@ fn print_members(Members { members }: Members) {
         } else {
             it.serving
         };
-        let state = state_for_people(&it.state).to_owned();
+        let state = state_for_display(&it.state).to_owned();
         let (load, rate) = it
             .figures
             .as_ref()

@@ -17,7 +17,7 @@ use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::lasting;
 use ringfort_base::{release, units};
-use ringfort_cluster::members::{MemberView, state_for_people};
+use ringfort_cluster::members::{MemberView, state_for_display};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::trends::view::Impact;
@@ -175,7 +175,7 @@ fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
         };
         vec![
             machine.name.clone(),
-            format!("{} {lasts}{serving}", state_for_people(&machine.state)),
+            format!("{} {lasts}{serving}", state_for_display(&machine.state)),
             shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
             shown(figures.map(|it| format!("{} %", it.load))),
             shown(figures.map(|it| units::size(it.disk_free))),

@@ -17,26 +17,27 @@ use ringfort_runtime::error::NodeError;
 /// Where other nodes reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reached {
-    /// At the addresses that the operator configured, or at its only listening address. Empty if it
-    /// does not listen.
+    /// The node is reached at the addresses that the operator configured, or at its only listening
+    /// address. The list is empty if the node does not listen.
     At(Vec<String>),
-    /// At every address of this machine, on this port.
+    /// The node is reached at every address of this machine, on this port.
     Anywhere { port: u16 },
 }
 
 impl Reached {
-    /// The addresses as `host:port`. Empty if this machine currently has none that others could
-    /// use.
+    /// Returns the addresses as `host:port`. The list is empty if this machine currently has none
+    /// that other nodes could use.
     pub fn addresses(&self, shared: &[IpAddr]) -> Vec<String> {
         match self {
             Self::At(addresses) => addresses.clone(),
             Self::Anywhere { port } => {
-                let mine = interfaces::announced(shared)
+                let ips = interfaces::announced(shared)
                     .into_iter()
                     .filter(|ip| !ip.is_loopback());
+
                 // A machine with many bridges has more addresses than the cluster stores. Only the
                 // operator knows which of them are reachable.
-                mine.map(|ip| SocketAddr::new(ip, *port).to_string())
+                ips.map(|ip| SocketAddr::new(ip, *port).to_string())
                     .take(NODE_ADDRESSES_MAX)
                     .collect()
             }
@@ -48,11 +49,11 @@ impl Reached {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Declaration {
     pub reached: Reached,
-    /// The latest result of `reached`.
+    /// The addresses that `reached` returned most recently.
     pub addresses: Vec<String>,
-    /// `None` keeps the zone that the cluster has.
+    /// The node's zone. `None` keeps the zone in the control state.
     pub zone: Option<String>,
-    /// `None` keeps the weight that the cluster has.
+    /// The node's weight. `None` keeps the weight in the control state.
     pub weight: Option<u32>,
     /// A cluster-wide setting. It is proposed once per start, so if nodes disagree, the last one to
     /// start wins.
@@ -61,142 +62,140 @@ pub struct Declaration {
 
 impl Membership {
     /// Proposes the declaration whenever the control state differs from it, until the node stops.
-    pub async fn announce(self: Arc<Self>, said: Declaration) {
-        let mut moved = self.control.watch_index();
-        let mut said = said;
-        self.note_said_at(&said);
+    pub async fn announce(self: Arc<Self>, mut declaration: Declaration) {
+        let mut index_changes = self.control.watch_index();
+        self.record_announced_addresses(&declaration);
+
         loop {
-            if said.look_again(&self.addresses.shared()) {
-                tracing::info!(addresses = ?said.addresses, "this machine has other addresses now; the other nodes are told");
-                self.note_said_at(&said);
+            if declaration.refresh_addresses(&self.addresses.shared()) {
+                tracing::info!(addresses = ?declaration.addresses, "this machine has other addresses now; the other nodes are told");
+                self.record_announced_addresses(&declaration);
             }
-            self.tell_who_does_not_call(&said);
-            let told = self.say_it(&mut said).await;
-            if let Err(error) = &told {
+
+            self.notify_one_way_peers(&declaration);
+            let proposed = self.propose_changes(&mut declaration).await;
+            if let Err(error) = &proposed {
                 tracing::debug!(%error, "what this node is could not be told yet");
-                self.ask_the_way(&said);
+                self.broadcast_addresses(&declaration);
             }
-            let again = async {
-                match told {
-                    Ok(()) => match tokio::time::timeout_at(
-                        tick::next(REPORT_AGAIN).deadline(),
-                        moved.changed(),
-                    )
-                    .await
-                    {
-                        Ok(moved) => moved.is_ok(),
-                        Err(_nothing_moved) => true,
-                    },
-                    Err(_) => {
-                        tokio::time::sleep(REPORT_AGAIN).await;
-                        true
-                    }
+
+            let wait_for_next_attempt = async {
+                if proposed.is_err() {
+                    tokio::time::sleep(REPORT_AGAIN).await;
+                    return true;
+                }
+
+                let deadline = tick::next(REPORT_AGAIN).deadline();
+                match tokio::time::timeout_at(deadline, index_changes.changed()).await {
+                    Ok(changed) => changed.is_ok(),
+                    Err(_elapsed) => true,
                 }
             };
             tokio::select! {
                 () = self.stopping.begun() => return,
-                goes_on = again => if !goes_on { return },
+                keep_running = wait_for_next_attempt => if !keep_running { return },
             }
         }
     }
 
     /// Proposes each change separately, so that a refused one does not block the others.
-    async fn say_it(&self, said: &mut Declaration) -> Result<(), NodeError> {
-        let mut failed = Ok(());
-        for change in self.untold(said) {
-            match self
-                .control
-                .group
-                .propose(Command::Cluster(change))
-                .await
-                .map_err(NodeError::from)
-            {
+    async fn propose_changes(&self, declaration: &mut Declaration) -> Result<(), NodeError> {
+        let mut result = Ok(());
+        for change in self.pending_changes(declaration) {
+            let proposed = self.control.group.propose(Command::Cluster(change)).await;
+            match proposed.map_err(NodeError::from) {
                 Ok(_) => {}
                 Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
                     tracing::warn!(%error, "the cluster does not take what the configuration says of this node");
                 }
-                Err(error) => failed = Err(error),
+                Err(error) => result = Err(error),
             }
         }
-        if failed.is_ok() {
-            said.layout_commit = None;
+
+        if result.is_ok() {
+            declaration.layout_commit = None;
         }
-        failed
+        result
     }
 
-    /// The leader may have moved too. Whichever member has its old address can tell the two where
-    /// the other is.
-    fn ask_the_way(&self, said: &Declaration) {
-        let me = self.cluster.who.node;
-        if self
-            .untold(said)
+    /// Sends this node's addresses to all members while its announcement is pending. The leader may
+    /// have moved too, and any member that is still at its old address can give each of the two the
+    /// address of the other.
+    fn broadcast_addresses(&self, declaration: &Declaration) {
+        let is_pending = self
+            .pending_changes(declaration)
             .iter()
-            .any(|change| matches!(change, Change::Announce { .. }))
-        {
-            let word = Notice::IAmHere {
-                addresses: said.addresses.clone(),
-            };
-            self.control
-                .state()
-                .members
-                .keys()
-                .filter(|node| **node != me)
-                .for_each(|node| self.cluster.say(*node, &word));
+            .any(|change| matches!(change, Change::Announce { .. }));
+        if !is_pending {
+            return;
+        }
+
+        let me = self.cluster.who.node;
+        let notice = Notice::IAmHere {
+            addresses: declaration.addresses.clone(),
+        };
+        for &node in self.control.state().members.keys() {
+            if node != me {
+                self.cluster.say(node, &notice);
+            }
         }
     }
 
-    /// A peer that does not connect back is dialling another address, perhaps that of a temporary
-    /// copy of this node. Control state arrives over those connections, so nothing else would
-    /// correct it.
-    fn tell_who_does_not_call(&self, said: &Declaration) {
-        let word = Notice::IAmHere {
-            addresses: said.addresses.clone(),
+    /// Sends this node's addresses to the peers that do not connect back. Such a peer dials another
+    /// address, perhaps that of a temporary copy of this node. The control state arrives over those
+    /// connections, so nothing else would correct the address.
+    fn notify_one_way_peers(&self, declaration: &Declaration) {
+        let notice = Notice::IAmHere {
+            addresses: declaration.addresses.clone(),
         };
-        self.reach
-            .one_way()
-            .into_iter()
-            .for_each(|node| self.cluster.say(node, &word));
+
+        for node in self.reach.one_way() {
+            self.cluster.say(node, &notice);
+        }
     }
 
-    fn note_said_at(&self, said: &Declaration) {
-        let mut said_at = self.said_at.lock();
-        said_at.clone_from(&said.addresses);
+    fn record_announced_addresses(&self, declaration: &Declaration) {
+        self.announced_addresses
+            .lock()
+            .clone_from(&declaration.addresses);
     }
 
     /// The addresses that this node announces.
-    pub fn said_at(&self) -> Vec<String> {
-        self.said_at.lock().clone()
+    pub fn announced_addresses(&self) -> Vec<String> {
+        self.announced_addresses.lock().clone()
     }
 
-    /// This node's addresses in the control state that it no longer has.
-    pub(crate) fn left(&self) -> Vec<String> {
+    /// Returns the addresses that the control state lists for this node, but that the node no
+    /// longer has.
+    pub(crate) fn former_addresses(&self) -> Vec<String> {
         let state = self.control.state();
-        let said = self.said_at();
+        let current = self.announced_addresses();
         let known = state
             .member(self.cluster.who.node)
             .map(|member| member.addresses.clone())
             .unwrap_or_default();
         known
             .into_iter()
-            .filter(|address| !said.is_empty() && !said.contains(address))
+            .filter(|address| !current.is_empty() && !current.contains(address))
             .collect()
     }
 
-    /// The changes that would bring the control state in line with `said`.
-    fn untold(&self, said: &Declaration) -> Vec<Change> {
+    /// The changes that would bring the control state in line with `declaration`.
+    fn pending_changes(&self, declaration: &Declaration) -> Vec<Change> {
         let state = self.control.state();
         let who = &self.cluster.who;
         let node = who.node;
         let Some(known) = state.member(node) else {
             return Vec::new();
         };
+
         let Declaration {
             addresses,
             zone,
             weight,
             layout_commit,
             ..
-        } = said.clone();
+        } = declaration.clone();
         let release = release::own().to_owned();
         let url = self.addresses.first_to_open().or_else(|| known.url.clone());
         let name = (known.name != who.name).then(|| who.name.clone());
@@ -206,36 +205,47 @@ impl Membership {
             release,
             name,
         };
-        let as_known = says_nothing_new(known, &announcement);
-        let announce = (!as_known).then_some(Change::Announce { node, announcement });
+
+        let mut changes = Vec::new();
+        if !is_already_announced(known, &announcement) {
+            changes.push(Change::Announce { node, announcement });
+        }
+
         let zone = zone.filter(|zone| known.zone != *zone);
         let weight = weight.filter(|weight| known.weight != *weight);
-        let differs = zone.is_some() || weight.is_some();
-        let alter = differs.then_some(Change::Alter { node, zone, weight });
-        let commit = layout_commit
-            .filter(|commit| state.layout_commit != *commit)
-            .map(Change::SetLayoutCommit);
-        announce.into_iter().chain(alter).chain(commit).collect()
+        if zone.is_some() || weight.is_some() {
+            changes.push(Change::Alter { node, zone, weight });
+        }
+
+        if let Some(commit) = layout_commit
+            && state.layout_commit != commit
+        {
+            changes.push(Change::SetLayoutCommit(commit));
+        }
+        changes
     }
 }
 
 impl Declaration {
     /// Refreshes the addresses and returns whether they changed. If the machine has none at the
     /// moment, the old ones stay.
-    fn look_again(&mut self, shared: &[IpAddr]) -> bool {
-        let now = self.reached.addresses(shared);
-        let moved = !now.is_empty() && now != self.addresses;
-        if moved {
-            self.addresses = now;
+    fn refresh_addresses(&mut self, shared: &[IpAddr]) -> bool {
+        let current = self.reached.addresses(shared);
+        let has_changed = !current.is_empty() && current != self.addresses;
+        if has_changed {
+            self.addresses = current;
         }
-        moved
+        has_changed
     }
 }
 
-fn says_nothing_new(known: &Member, said: &Announcement) -> bool {
-    let same_name = said.name.as_ref().is_none_or(|name| *name == known.name);
-    known.addresses == said.addresses
-        && known.release == said.release
-        && known.url == said.url
+fn is_already_announced(known: &Member, announcement: &Announcement) -> bool {
+    let same_name = announcement
+        .name
+        .as_ref()
+        .is_none_or(|name| *name == known.name);
+    known.addresses == announcement.addresses
+        && known.release == announcement.release
+        && known.url == announcement.url
         && same_name
 }

@@ -12,11 +12,12 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::purge::sweep::Lane;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
-/// A restart of a peer causes failures for less than a minute.
+/// Failures raise the alarm after this time. A restart of a peer causes failures for less than a
+/// minute.
 const ALARM_AFTER: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Job {
+pub(crate) enum CleanupJob {
     RemovedBuckets,
     MovedKeys,
     Purge(PartitionId, Lane),
@@ -24,15 +25,15 @@ pub(crate) enum Job {
 
 /// The times of each job's first and last failure since its last success, on the steady clock.
 #[derive(Default)]
-pub(crate) struct Failures(Mutex<BTreeMap<Job, Range<SteadyTime>>>);
+pub(crate) struct CleanupFailures(Mutex<BTreeMap<CleanupJob, Range<SteadyTime>>>);
 
-impl Failures {
-    pub fn record(&self, job: Job, now: SteadyTime) {
+impl CleanupFailures {
+    pub fn record(&self, job: CleanupJob, now: SteadyTime) {
         self.0.lock().entry(job).or_insert(now..now).end = now;
     }
 
-    /// The job has succeeded, or this node no longer runs it.
-    pub fn clear(&self, job: Job) {
+    /// Forgets the failures of a job that has succeeded, or that this node no longer runs.
+    pub fn clear(&self, job: CleanupJob) {
         self.0.lock().remove(&job);
     }
 
@@ -44,17 +45,17 @@ impl Failures {
             .find(|(_, failed)| failed.end.since(failed.start) >= ALARM_AFTER)?
             .0;
 
-        let check_here = "Check the disk. The machine's log has the details.";
+        let check_disk = "Check the disk. The machine's log has the details.";
         let (cause, to_do) = match job {
-            Job::RemovedBuckets => (
+            CleanupJob::RemovedBuckets => (
                 "The data of a removed bucket cannot be deleted.".to_owned(),
-                check_here,
+                check_disk,
             ),
-            Job::MovedKeys => (
+            CleanupJob::MovedKeys => (
                 "Data that has moved to other machines cannot be deleted here.".to_owned(),
-                check_here,
+                check_disk,
             ),
-            Job::Purge(partition, _) => (
+            CleanupJob::Purge(partition, _) => (
                 format!("Deleted and expired keys of partition {partition} cannot be purged."),
                 "A purge needs every machine. Check their disks and their other alarms.",
             ),
@@ -71,10 +72,10 @@ mod tests {
 
     #[test]
     fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
-        let failures = Failures::default();
+        let failures = CleanupFailures::default();
         let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
         let [first, second] =
-            [1, 2].map(|partition| Job::Purge(PartitionId(partition), Lane::Deleted));
+            [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), Lane::Deleted));
 
         failures.record(first, SteadyTime::ZERO);
         failures.record(second, SteadyTime::ZERO + ALARM_AFTER);

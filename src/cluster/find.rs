@@ -20,7 +20,7 @@ const PORT: u16 = 7400;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FoundView {
     pub address: String,
-    /// The member at that address; null if there is none.
+    /// The id of the member at that address; null if no member was found.
     pub node: Option<NodeId>,
     pub name: Option<String>,
     /// Why no member was found.
@@ -35,45 +35,54 @@ impl Membership {
                 "name 1 to {PEERS_MAX} addresses"
             )));
         }
-        let own = self
-            .said_at()
+
+        let own_port = self
+            .announced_addresses()
             .first()
-            .and_then(|own| own.rsplit_once(':')?.1.parse().ok());
-        let places: Vec<String> = addresses
+            .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        let targets: Vec<String> = addresses
             .iter()
-            .map(|address| with_port(address, own.unwrap_or(PORT)))
+            .map(|address| with_port(address, own_port.unwrap_or(PORT)))
             .collect();
-        if let Some(bad) = places.iter().find(|place| !is_address(place)) {
+        if let Some(bad) = targets.iter().find(|target| !is_address(target)) {
             return Err(NodeError::Unsuitable(format!(
                 "`{bad}` is not HOST or HOST:PORT"
             )));
         }
-        Ok(join_all(places.into_iter().map(|place| self.find_at(place))).await)
+
+        Ok(join_all(targets.into_iter().map(|target| self.find_at(target))).await)
     }
 
     async fn find_at(&self, address: String) -> FoundView {
-        let nobody = |reason: String| FoundView {
+        let not_found = |reason: String| FoundView {
             address: address.clone(),
             node: None,
             name: None,
             reason: Some(reason),
         };
-        let there =
-            match guest::identify(&address, self.authority.now().sha256, PEER_DIAL_TIMEOUT).await {
-                Ok(there) if there == self.cluster.who.node => {
-                    return nobody("this node itself is there".to_owned());
-                }
-                Ok(there) => there,
-                Err(error) => return nobody(error.to_string()),
-            };
-        let state = self.control.state();
-        let Some(member) = state.member(there) else {
-            return nobody(format!("machine {there} is there, which is no member"));
+
+        let identified =
+            guest::identify(&address, self.authority.now().sha256, PEER_DIAL_TIMEOUT).await;
+        let node = match identified {
+            Ok(node) if node == self.cluster.who.node => {
+                return not_found("this node itself is there".to_owned());
+            }
+            Ok(node) => node,
+            Err(error) => return not_found(error.to_string()),
         };
-        self.cluster.call_at(there, address.clone());
+
+        let state = self.control.state();
+        let Some(member) = state.member(node) else {
+            return not_found(format!(
+                "machine {there} is there, which is no member",
+                there = node
+            ));
+        };
+
+        self.cluster.call_at(node, address.clone());
         FoundView {
             name: Some(member.name.clone()),
-            node: Some(there),
+            node: Some(node),
             reason: None,
             address,
         }

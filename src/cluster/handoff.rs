@@ -12,9 +12,9 @@ use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use tokio::task::JoinHandle;
 
-use crate::cleanup::{Failures, Job};
+use crate::cleanup::{CleanupFailures, CleanupJob};
 use crate::durability::Durability;
-use crate::handoff::pull::{Pulling, Transfer, Turns};
+use crate::handoff::pull::{PullLimiter, PullTask, Transfer};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_control::consensus::Consensus as _;
@@ -46,81 +46,90 @@ mod removal;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(250);
-/// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a
-/// while.
-const FORGET_AGAIN: Duration = Duration::from_secs(5);
-/// Handoff is stalled if no partition arrives for this long beyond ten times the average.
+/// The wait after dropping partitions failed. The usual causes, a full disk or a damaged object, do
+/// not end at once.
+const DROP_RETRY_AFTER: Duration = Duration::from_secs(5);
+/// Handoff counts as stalled if no partition arrives for this time plus ten times the average time
+/// per partition.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// The longest pause of handoff: a weekend. A forgotten pause leaves the cluster degraded.
+/// The longest pause of handoff, which covers a weekend. It is limited because a forgotten pause
+/// leaves the cluster degraded.
 const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
 /// This node's progress in pulling its new partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Partitions still to merge.
+    /// The number of partitions that this node still has to merge.
     pub partitions: usize,
     /// Bytes of objects received since the start.
     pub bytes: u64,
-    /// The time left at the pace so far. `None` until a partition is merged, and while the rest is
-    /// stalled.
+    /// The estimated time left, at the rate so far. It is `None` until a partition is merged, and
+    /// while handoff is stalled.
     pub eta: Option<Duration>,
 }
 
 /// Measures how fast partitions arrive.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct PullRate {
     /// The start of the measurement, and the partitions left at that time.
     since: Option<(Instant, usize)>,
-    left: usize,
+    remaining: usize,
     changed_at: Option<Instant>,
 }
 
-impl Pace {
-    pub fn left(&mut self, left: usize, now: Instant) {
+impl PullRate {
+    pub fn record(&mut self, remaining: usize, now: Instant) {
         self.since = match self.since {
-            _ if left == 0 => None,
-            Some((since, all)) if left <= self.left => Some((since, all)),
-            // The count rose, so this is a new plan with an unknown pace.
-            Some(_) | None => Some((now, left)),
+            _ if remaining == 0 => None,
+            Some((since, all)) if remaining <= self.remaining => Some((since, all)),
+            // This is the first count or the count rose, so a new plan with an unknown rate begins.
+            Some(_) | None => Some((now, remaining)),
         };
-        if std::mem::replace(&mut self.left, left) != left {
+
+        if std::mem::replace(&mut self.remaining, remaining) != remaining {
             self.changed_at = Some(now);
         }
     }
 
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (since, all) = self.since?;
-        let done = u32::try_from(all.saturating_sub(self.left))
-            .ok()
-            .filter(|done| *done > 0)?;
+        let done = u32::try_from(all.saturating_sub(self.remaining)).ok()?;
+        if done == 0 {
+            return None;
+        }
         let each = now.saturating_duration_since(since) / done;
 
         let is_stalled =
             now.saturating_duration_since(self.changed_at?) > STALLED_AFTER + each * 10;
-        (!is_stalled).then_some(each * u32::try_from(self.left).ok()?)
+        if is_stalled {
+            return None;
+        }
+        Some(each * u32::try_from(self.remaining).ok()?)
     }
 }
 
-/// The task's state between ticks.
-struct Mover {
-    pulls: BTreeMap<PartitionId, Pulling>,
+/// The state of the handoff task between its ticks.
+struct HandoffDriver {
+    pulls: BTreeMap<PartitionId, PullTask>,
     /// Partitions that this node is known to have held. For a new list it pulls only the
     /// differences, even if that list became current before this node reported.
-    had: BTreeSet<PartitionId>,
-    /// The view, whether this node refilled, and its synced partitions, when it last found no work.
+    held: BTreeSet<PartitionId>,
+    /// The inputs of the last tick that found nothing to pull: the view's index, whether this node
+    /// was refilling, and its synced partitions.
     nothing_to_pull: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
-    turns: Arc<Turns>,
-    /// Drops unowned keys before a refill.
+    limiter: Arc<PullLimiter>,
+    /// The task that drops unowned keys before a refill.
     pruning: Option<JoinHandle<()>>,
-    telling: BTreeMap<NodeId, JoinHandle<()>>,
+    hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
-    reported: Option<Instant>,
+    reported_at: Option<Instant>,
     /// The layout version and the number of unsynced owners for which all unowned partitions were
     /// dropped. A transition can end before its last owner is synced, and that owner's report
     /// changes no version.
-    forgotten_at: Option<(u64, usize)>,
-    /// On success returns the values that it started with, so that later changes are checked again.
-    forgetting: Option<JoinHandle<Option<(u64, usize)>>>,
+    dropped_at: Option<(u64, usize)>,
+    /// The task that drops unowned partitions. On success it returns the layout version and the
+    /// number of unsynced owners that it started with, so that later changes are checked again.
+    dropping: Option<JoinHandle<Option<(u64, usize)>>>,
     /// The layout version for which the actor was already renewed. In that version this node mints
     /// nothing for the keys that it drops.
     renewed_for: Arc<Mutex<Option<u64>>>,
@@ -137,9 +146,9 @@ pub struct Handoff {
     replica: Arc<Replica>,
     durability: Arc<Durability>,
     /// Bytes of objects received since the start.
-    handed_off: AtomicU64,
-    pace: Mutex<Pace>,
-    pub(crate) cleanup_failures: Failures,
+    received_bytes: AtomicU64,
+    pull_rate: Mutex<PullRate>,
+    pub(crate) cleanup_failures: CleanupFailures,
     /// Merged partitions that are not yet in the marks, each with the version of its owner list and
     /// its purged stamp.
     merged: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
@@ -161,9 +170,9 @@ impl Handoff {
             keys,
             replica,
             durability,
-            handed_off: AtomicU64::default(),
-            pace: Mutex::default(),
-            cleanup_failures: Failures::default(),
+            received_bytes: AtomicU64::default(),
+            pull_rate: Mutex::default(),
+            cleanup_failures: CleanupFailures::default(),
             merged: Mutex::default(),
         }
     }
@@ -178,15 +187,17 @@ impl Handoff {
             .assignments()
             .filter(|(_, assignment)| !assignment.sources(me, &numbers).is_empty())
             .count();
-        let eta = self.pace.lock().eta(time::mono());
+
+        let eta = self.pull_rate.lock().eta(time::mono());
         Progress {
             partitions,
-            bytes: self.handed_off.load(Ordering::Relaxed),
+            bytes: self.received_bytes.load(Ordering::Relaxed),
             eta,
         }
     }
 
-    /// The pause in force, if any. Each node decides by its own clock whether it has expired.
+    /// Returns the pause in force, if any. Each node decides by its own clock whether the pause has
+    /// expired.
     pub fn pause(&self) -> Option<Pause> {
         self.control
             .state()
@@ -203,24 +214,23 @@ impl Handoff {
         pause: Option<(String, Duration)>,
     ) -> Result<(), NodeError> {
         let since = WallTime::now();
-        let pause = pause.map(|(reason, lasts)| {
-            if lasts > HANDOFF_PAUSE_MAX {
+        let pause = match pause {
+            Some((_, duration)) if duration > HANDOFF_PAUSE_MAX => {
                 let hours = HANDOFF_PAUSE_MAX.as_secs() / 3600;
-                let range = format!("at most {hours} h");
-                let given = lasts.as_secs();
-                return Err(Refused::from(OutOfRange {
+                return Err(NodeError::Control(Refused::from(OutOfRange {
                     field: "the time that handoff is paused, in seconds,",
-                    given,
-                    range,
-                }));
+                    given: duration.as_secs(),
+                    range: format!("at most {hours} h"),
+                })));
             }
-            Ok(Pause {
+            Some((reason, duration)) => Some(Pause {
                 reason,
                 since_ms: since.as_millis(),
-                until_ms: (since + lasts).as_millis(),
-            })
-        });
-        let pause = pause.transpose().map_err(NodeError::Control)?;
+                until_ms: (since + duration).as_millis(),
+            }),
+            None => None,
+        };
+
         self.control
             .submit(caller, Command::Cluster(Change::PauseHandoff { pause }))
             .await?;
@@ -229,40 +239,44 @@ impl Handoff {
 
     /// Saves new hints, and drops those for nodes that have left.
     async fn save_hints(&self) {
-        let saves = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
+        let must_save = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
         let mut gone = self.cluster.hints.nodes();
         gone.retain(|node| {
             self.cluster.is_serving() && self.control.state().member(*node).is_none()
         });
-        if !saves && gone.is_empty() {
+        if !must_save && gone.is_empty() {
             return;
         }
 
         let cluster = Arc::clone(&self.cluster);
         let saved = worker::block("saving hints", move || {
-            gone.into_iter().for_each(|node| cluster.hints.forget(node));
-            if saves {
+            for node in gone {
+                cluster.hints.forget(node);
+            }
+            if must_save {
                 cluster.hints.save();
             }
             Ok(())
         });
-        let _else_at_the_next_tick = saved.await;
+        let _retried_at_next_tick = saved.await;
     }
 
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
-        let mut mover = Mover::new();
+        let mut index_changes = self.control.watch_index();
+        let mut driver = HandoffDriver::new();
+
         loop {
             self.save_hints().await;
-            mover.look(&self).await;
+            driver.tick(&self).await;
             if self.store.is_burnt()
                 && let Err(error) = self.store.renew().await
             {
                 tracing::debug!(%error, "what minted something that the disk refused cannot be renewed yet");
             }
+
             tokio::select! {
-                _sender_lives = moved.changed() => {}
+                _never_closed = index_changes.changed() => {}
                 () = tick::next(RING_TICK) => {}
                 () = self.stopping.begun() => return,
             }
@@ -270,29 +284,30 @@ impl Handoff {
     }
 }
 
-impl Mover {
+impl HandoffDriver {
     fn new() -> Self {
         Self {
             pulls: BTreeMap::new(),
-            had: BTreeSet::new(),
+            held: BTreeSet::new(),
             nothing_to_pull: None,
-            turns: Arc::new(Turns::new()),
+            limiter: Arc::new(PullLimiter::new()),
             pruning: None,
-            telling: BTreeMap::new(),
+            hint_deliveries: BTreeMap::new(),
             report: None,
-            reported: None,
-            forgotten_at: None,
-            forgetting: None,
+            reported_at: None,
+            dropped_at: None,
+            dropping: None,
             renewed_for: Arc::default(),
         }
     }
 
-    async fn look(&mut self, handoff: &Arc<Handoff>) {
+    async fn tick(&mut self, handoff: &Arc<Handoff>) {
         let view = handoff.control.view();
-        if let Err(error) = mark(handoff, &view).await {
+        if let Err(error) = record_adopted_layout(handoff, &view).await {
             tracing::warn!(%error, "this node's part in the ring could not be noted; nothing is said of it");
             return;
         }
+
         if !handoff.cluster.is_serving() {
             if handoff.durability.is_refilling()
                 && view.state.layout.is_lost(handoff.cluster.who.node)
@@ -301,10 +316,11 @@ impl Mover {
             }
             return;
         }
+
         self.pull(handoff, &view);
         self.report(handoff, &view);
-        self.forget(handoff, &view).await;
-        self.tell(handoff, &view);
+        self.start_dropping(handoff, &view).await;
+        self.deliver_hints(handoff, &view);
     }
 
     /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could
@@ -328,7 +344,7 @@ impl Mover {
                 Ok(()) => handoff.durability.set_pruned(&view),
                 Err(error) => {
                     tracing::warn!(%error, "the refill cannot drop the keys that other nodes own");
-                    tokio::time::sleep(FORGET_AGAIN).await;
+                    tokio::time::sleep(DROP_RETRY_AFTER).await;
                 }
             }
         }));
@@ -337,27 +353,28 @@ impl Mover {
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no
     /// longer needed.
     fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
-        self.turns.pause(handoff.pause().is_some());
+        self.limiter.pause(handoff.pause().is_some());
         let numbers = view.state.numbers();
         let me = handoff.cluster.who.node;
-        let refills = handoff.durability.is_refilling();
+        let is_refilling = handoff.durability.is_refilling();
 
-        // Other inputs matter only while there is something to pull.
-        if let Some((index, refilled, done)) = &self.nothing_to_pull
-            && (*index, *refilled) == (view.index, refills)
-            && handoff.cluster.marks.read(|marks| marks.synced == *done)
+        // If the last tick found nothing to pull and these inputs are the same, the scan below is
+        // skipped. Other inputs matter only while there is something to pull.
+        if let Some((index, was_refilling, synced)) = &self.nothing_to_pull
+            && (*index, *was_refilling) == (view.index, is_refilling)
+            && handoff.cluster.marks.read(|marks| marks.synced == *synced)
         {
-            return handoff.pace.lock().left(0, time::mono());
+            return handoff.pull_rate.lock().record(0, time::mono());
         }
 
-        let done = handoff.cluster.marks.read(|marks| marks.synced.clone());
-        let mut left = 0;
+        let synced = handoff.cluster.marks.read(|marks| marks.synced.clone());
+        let mut remaining = 0;
         for (partition, assignment) in view.state.layout.assignments() {
-            let since = done.get(&partition).copied().unwrap_or(0);
-            if assignment.now.is_synced(me) || since > 0 || refills {
-                self.had.insert(partition);
+            let since = synced.get(&partition).copied().unwrap_or(0);
+            if assignment.now.is_synced(me) || since > 0 || is_refilling {
+                self.held.insert(partition);
             }
-            let wanted = if refills {
+            let needed = if is_refilling {
                 handoff
                     .durability
                     .refill_of(view, assignment)
@@ -368,43 +385,53 @@ impl Mover {
                     .into_iter()
                     .find(|sources| sources.since > since)
             };
-            left += usize::from(wanted.is_some());
-            let same = self
+            remaining += usize::from(needed.is_some());
+
+            let is_same = self
                 .pulls
                 .get(&partition)
-                .is_some_and(|pulling| Some(&pulling.sources) == wanted.as_ref());
-            let ended = self.pulls.get(&partition).is_some_and(Pulling::has_ended);
-            if same && !ended {
+                .is_some_and(|pull| Some(&pull.sources) == needed.as_ref());
+            let has_ended = self.pulls.get(&partition).is_some_and(PullTask::has_ended);
+            if is_same && !has_ended {
                 continue;
             }
-            let Some(sources) = wanted else {
-                // Keep a finished pull whose list another plan replaces. It does not count, but its
-                // data is here.
-                if assignment.next.is_none() || !ended {
+
+            let Some(sources) = needed else {
+                // A finished pull is kept while another plan replaces its list. The pull does not
+                // count for the new list, but this node has its data.
+                if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }
                 continue;
             };
-            let before = self.pulls.remove(&partition);
-            let here = if self.had.contains(&partition) {
+
+            let previous = self.pulls.remove(&partition);
+            let local_data = if self.held.contains(&partition) {
                 Here::Some
             } else {
                 Here::Nothing
             };
             let transfer = Transfer::new(handoff, view, partition);
-            let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
-            self.pulls.insert(partition, pulling);
+            let pull = PullTask::begin(
+                transfer,
+                sources,
+                Arc::clone(&self.limiter),
+                local_data,
+                previous,
+            );
+            self.pulls.insert(partition, pull);
         }
+
         self.nothing_to_pull =
-            (left == 0 && self.pulls.is_empty()).then_some((view.index, refills, done));
-        handoff.pace.lock().left(left, time::mono());
+            (remaining == 0 && self.pulls.is_empty()).then_some((view.index, is_refilling, synced));
+        handoff.pull_rate.lock().record(remaining, time::mono());
     }
 
     /// Reports this node's progress until the control state shows it.
     fn report(&mut self, handoff: &Arc<Handoff>, view: &View) {
         let me = handoff.cluster.who.node;
         let layout = &view.state.layout;
-        let unknown = |(partition, since): &(PartitionId, u64)| {
+        let is_unreported = |(partition, since): &(PartitionId, u64)| {
             layout
                 .assignment(*partition)
                 .lists()
@@ -415,20 +442,21 @@ impl Mover {
                 .synced
                 .iter()
                 .map(|(partition, since)| (*partition, *since));
-            (marks.adopted, all.filter(unknown).collect::<Vec<_>>())
+            (marks.adopted, all.filter(is_unreported).collect::<Vec<_>>())
         });
 
         let is_new =
             layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
-        let under_way = self
+        let is_in_flight = self
             .report
             .as_ref()
             .is_some_and(|report| !report.is_finished());
-        let just_said = self.reported.is_some_and(|at| at.elapsed() < RING_TICK);
-        if !is_new || under_way || just_said || view.state.member(me).is_none() {
+        let was_just_sent = self.reported_at.is_some_and(|at| at.elapsed() < RING_TICK);
+        if !is_new || is_in_flight || was_just_sent || view.state.member(me).is_none() {
             return;
         }
-        self.reported = Some(time::mono());
+
+        self.reported_at = Some(time::mono());
         let handoff = handoff.clone();
         self.report = Some(worker::spawn("report", async move {
             let command = Command::Cluster(Change::Report {
@@ -444,23 +472,24 @@ impl Mover {
     }
 
     /// Starts dropping the partitions that this node no longer owns.
-    async fn forget(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
+    async fn start_dropping(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
-            .forgetting
+            .dropping
             .as_ref()
             .is_some_and(|task| !task.is_finished())
         {
             return;
         }
+
         let version = view.state.layout.version;
-        if let Some(task) = self.forgetting.take()
+        if let Some(task) = self.dropping.take()
             && let Some(began_at) = task.await.ok().flatten()
         {
-            self.forgotten_at = Some(began_at);
+            self.dropped_at = Some(began_at);
         }
 
         if !view.state.layout.is_at_rest() || view.state.members.len() <= 1 {
-            return handoff.cleanup_failures.clear(Job::MovedKeys);
+            return handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
         }
 
         let lists = view
@@ -476,29 +505,32 @@ impl Mover {
                     .count()
             })
             .sum();
-        if self.forgotten_at != Some((version, unsynced)) {
+
+        if self.dropped_at != Some((version, unsynced)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
             let renewed_for = Arc::clone(&self.renewed_for);
-            self.forgetting = Some(worker::spawn("giving up partitions", async move {
-                let done = forget(&handoff, &view, &renewed_for).await;
-                match done {
+            self.dropping = Some(worker::spawn("giving up partitions", async move {
+                match drop_moved_keys(&handoff, &view, &renewed_for).await {
                     Ok(()) => {
-                        handoff.cleanup_failures.clear(Job::MovedKeys);
+                        handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
                         Some((version, unsynced))
                     }
                     Err(error) => {
                         handoff
                             .cleanup_failures
-                            .record(Job::MovedKeys, SteadyTime::now());
+                            .record(CleanupJob::MovedKeys, SteadyTime::now());
                         tracing::warn!(%error, "what others own now could not be given up");
-                        let mut moved = handoff.control.watch_index();
-                        let passes = async {
+
+                        let mut index_changes = handoff.control.watch_index();
+                        let layout_changed = async {
                             while handoff.control.view().state.layout.version == version
-                                && moved.changed().await.is_ok()
-                            {}
+                                && index_changes.changed().await.is_ok()
+                            {
+                            }
                         };
-                        let _whichever_is_first = tokio::time::timeout(FORGET_AGAIN, passes).await;
+                        let _changed_or_elapsed =
+                            tokio::time::timeout(DROP_RETRY_AFTER, layout_changed).await;
                         None
                     }
                 }
@@ -507,14 +539,14 @@ impl Mover {
     }
 
     /// Delivers hints, with one task per node.
-    fn tell(&mut self, handoff: &Arc<Handoff>, view: &View) {
-        self.telling.retain(|_, task| !task.is_finished());
+    fn deliver_hints(&mut self, handoff: &Arc<Handoff>, view: &View) {
+        self.hint_deliveries.retain(|_, task| !task.is_finished());
         for other in handoff.cluster.hints.nodes() {
             if view.state.member(other).is_some()
-                && !self.telling.contains_key(&other)
+                && !self.hint_deliveries.contains_key(&other)
                 && !handoff.cluster.is_silent(other)
             {
-                self.telling.insert(
+                self.hint_deliveries.insert(
                     other,
                     worker::spawn(
                         "telling what was missed",
@@ -527,7 +559,7 @@ impl Mover {
 }
 
 /// Durably records the adopted layout version, if it changed.
-async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
+async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
     let version = view.state.layout.version;
     if handoff.cluster.marks.read(|marks| marks.adopted >= version) {
         return Ok(());
@@ -543,7 +575,7 @@ async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
 
 /// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per
 /// layout version. Returns early if the version changes, and a later tick starts over.
-async fn forget(
+async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
     renewed_for: &Mutex<Option<u64>>,
@@ -560,10 +592,12 @@ async fn forget(
             if keys.is_empty() {
                 continue;
             }
+
             if *renewed_for.lock() != Some(version) {
                 handoff.store.renew().await?;
                 *renewed_for.lock() = Some(version);
             }
+
             let count = handoff
                 .store
                 .summaries()
@@ -576,11 +610,12 @@ async fn forget(
                     return Ok(());
                 }
 
-                // This node may own a key again by the time of its update.
+                // The check is repeated for each removal, because this node may own the key again
+                // by then.
                 let control = Arc::clone(&handoff.control);
                 let is_still_unowned = move |key: &IndexKey, _: &_| {
                     let view = control.view();
-                    view.state.layout.version == version && may_give_up(&view, me, key)
+                    view.state.layout.version == version && may_drop_key(&view, me, key)
                 };
                 handoff.remove_keys(keys, is_still_unowned).await?;
                 keys = handoff
@@ -592,9 +627,9 @@ async fn forget(
     Ok(())
 }
 
-/// Whether this node may drop a key, by the current numbers of its bucket. False if the bucket is
-/// unknown: the purge of a removed bucket deletes those keys.
-fn may_give_up(view: &View, me: NodeId, key: &IndexKey) -> bool {
+/// Whether this node may drop a key, by the current replica counts of its bucket. Returns false if
+/// the bucket is unknown, because the purge of a removed bucket deletes those keys.
+fn may_drop_key(view: &View, me: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket(key.bucket());
     bucket.is_some_and(|bucket| {
         view.state
@@ -610,7 +645,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use super::{Pace, may_give_up};
+    use super::{PullRate, may_drop_key};
     use ringfort_base::id::{BucketId, ClusterId, NodeId};
     use ringfort_base::limits::PARTITIONS;
     use ringfort_base::time;
@@ -626,13 +661,13 @@ mod tests {
     fn a_stalled_handoff_has_no_estimate() {
         let start = time::mono();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut pace = Pace::default();
-        pace.left(101, start);
-        pace.left(1, after(100));
-        assert_eq!(pace.eta(after(100)), Some(Duration::from_secs(1)));
+        let mut pull_rate = PullRate::default();
+        pull_rate.record(101, start);
+        pull_rate.record(1, after(100));
+        assert_eq!(pull_rate.eta(after(100)), Some(Duration::from_secs(1)));
 
-        pace.left(1, after(200));
-        assert_eq!(pace.eta(after(200)), None);
+        pull_rate.record(1, after(200));
+        assert_eq!(pull_rate.eta(after(200)), None);
     }
 
     /// Has all nodes adopt and sync until the layout is at rest.
@@ -655,13 +690,13 @@ mod tests {
     #[test]
     fn a_place_is_given_up_by_the_numbers_that_its_bucket_has_now() {
         let mut state = State::default();
-        let birth = ClusterIdentity {
+        let identity = ClusterIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
             at_ms: 1,
             context_secret: [3; 32],
         };
-        state.apply(Command::Begin(birth)).unwrap();
+        state.apply(Command::Begin(identity)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
         let put = |n| Command::PutBucket {
             name: "b".into(),
@@ -696,7 +731,7 @@ mod tests {
         finish(&mut state);
         let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
         let may =
-            |state: &State| may_give_up(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
+            |state: &State| may_drop_key(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
         assert!(may(&state), "one owner is enough");
         state.apply(put(3)).unwrap();
         assert!(!may(&state));
@@ -710,20 +745,24 @@ mod tests {
 
     #[test]
     fn the_rest_takes_as_long_as_what_came_did() {
-        let mut pace = Pace::default();
+        let mut pull_rate = PullRate::default();
         let began = time::mono();
         let after = |seconds| began + Duration::from_secs(seconds);
-        pace.left(0, began);
-        assert_eq!(pace.eta(after(1)), None, "nothing is to come");
-        pace.left(100, began);
-        assert_eq!(pace.eta(after(1)), None, "nothing has come yet");
-        pace.left(75, after(10));
-        assert_eq!(pace.eta(after(10)), Some(Duration::from_secs(30)));
-        pace.left(200, after(20));
-        assert_eq!(pace.eta(after(21)), None, "another plan has another pace");
-        pace.left(150, after(30));
-        assert_eq!(pace.eta(after(30)), Some(Duration::from_secs(30)));
-        pace.left(0, after(40));
-        assert_eq!(pace.eta(after(40)), None);
+        pull_rate.record(0, began);
+        assert_eq!(pull_rate.eta(after(1)), None, "nothing is to come");
+        pull_rate.record(100, began);
+        assert_eq!(pull_rate.eta(after(1)), None, "nothing has come yet");
+        pull_rate.record(75, after(10));
+        assert_eq!(pull_rate.eta(after(10)), Some(Duration::from_secs(30)));
+        pull_rate.record(200, after(20));
+        assert_eq!(
+            pull_rate.eta(after(21)),
+            None,
+            "another plan has another pace"
+        );
+        pull_rate.record(150, after(30));
+        assert_eq!(pull_rate.eta(after(30)), Some(Duration::from_secs(30)));
+        pull_rate.record(0, after(40));
+        assert_eq!(pull_rate.eta(after(40)), None);
     }
 }

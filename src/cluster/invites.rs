@@ -29,7 +29,7 @@ pub struct InviteView {
     pub made: String,
     #[schemars(transform = schema::time)]
     pub expires: String,
-    /// The node that the new machine replaces.
+    /// The id of the node that the new machine replaces; null if it replaces none.
     pub replaces: Option<NodeId>,
 }
 
@@ -43,29 +43,30 @@ impl<'g> Invites<'g> {
         Self { group }
     }
 
-    /// The invites that can still admit a machine, oldest first.
+    /// Returns the invites that can still admit a machine, oldest first.
     pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
         let now_ms = WallTime::now().as_millis();
 
-        let view = |(id, invite): (&u64, &Invite)| {
-            let maker = IssuingAdmin::of_invite(&state, invite)?;
-            maker.still_authorizes(&state, now_ms).then(|| InviteView {
-                id: *id,
-                by: maker.name,
-                via: maker.via,
-                made: time::rfc3339(invite.made_ms),
-                expires: time::rfc3339(invite.expires_ms),
-                replaces: invite.replaces,
-            })
-        };
-
-        let open = state
-            .invites
-            .iter()
-            .filter(|(_, invite)| invite.used_by.is_none() && now_ms < invite.expires_ms);
-        Ok(open.filter_map(view).collect())
+        let mut views = Vec::new();
+        for (&id, invite) in state.invites.iter() {
+            let is_open = invite.used_by.is_none() && now_ms < invite.expires_ms;
+            if is_open
+                && let Some(admin) = IssuingAdmin::of_invite(&state, invite)
+                && admin.still_authorizes(&state, now_ms)
+            {
+                views.push(InviteView {
+                    id,
+                    by: admin.name,
+                    via: admin.via,
+                    made: time::rfc3339(invite.made_ms),
+                    expires: time::rfc3339(invite.expires_ms),
+                    replaces: invite.replaces,
+                });
+            }
+        }
+        Ok(views)
     }
 
     /// Removes an invite by its number. Refuses if a machine has joined with it.
@@ -74,6 +75,7 @@ impl<'g> Invites<'g> {
             what: "invite",
             name: number.to_owned(),
         })?;
+
         self.group.catch_up().await?;
         if let Some(used) = self
             .group
@@ -117,6 +119,7 @@ impl<'g> Invites<'g> {
             expires_ms,
             replaces,
         });
+
         let applied = self
             .propose_audited(
                 caller,
@@ -136,10 +139,11 @@ impl<'g> Invites<'g> {
     pub async fn check(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
+
         let invite = state.invites.values().find(|invite| invite.hash == *hash);
-        let valid = invite
+        let is_valid = invite
             .is_some_and(|invite| !maker::is_revoked(&state, invite, WallTime::now().as_millis()));
-        if valid {
+        if is_valid {
             Ok(())
         } else {
             Err(NodeError::Control(Refused::NotInvited))
@@ -156,14 +160,11 @@ impl<'g> Invites<'g> {
                 continue;
             }
 
-            let what = format!("removes invite {id}, whose maker has lost access");
+            let audit_text = format!("removes invite {id}, whose maker has lost access");
+            let command = Command::Cluster(Change::RemoveInvite { id });
+            let record = AuditAction::Remove.into();
             match self
-                .propose_audited(
-                    caller,
-                    AuditAction::Remove.into(),
-                    what,
-                    Command::Cluster(Change::RemoveInvite { id }),
-                )
+                .propose_audited(caller, record, audit_text, command)
                 .await
             {
                 Ok(_) | Err(NodeError::NotFound { .. } | NodeError::Control(_)) => {}
@@ -179,12 +180,12 @@ impl<'g> Invites<'g> {
         &self,
         caller: &Caller,
         record: AuditRecord,
-        what: String,
+        audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
         Ok(self
             .group
-            .propose(command.with_audit(caller.by(), what, record))
+            .propose(command.with_audit(caller.by(), audit_text, record))
             .await?)
     }
 }

@@ -42,14 +42,14 @@ use ringfort_store::{data_dir, identity};
 /// before the firewall is open.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between rounds over the seeds.
-const KNOCK_REST: Duration = Duration::from_millis(500);
+const JOIN_RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How long a node that has just started may take to announce its address.
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
 const SWITCHING: &str = "the machine has yet to switch to the cluster's new certificate authority";
-/// Holds the nonce until the node has joined. After a lost response, the cluster recognises the
-/// retry by it.
+/// The file that holds the nonce until the node has joined. After a lost response, the cluster
+/// recognises the retry by that nonce.
 pub const NONCE_FILE: &str = "knock";
 
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ pub struct Applicant {
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// Where other nodes reach it.
+    /// The addresses at which other nodes reach the machine.
     pub addresses: Vec<String>,
     pub url: Option<String>,
 }
@@ -92,7 +92,7 @@ pub async fn join(
         addresses,
         url,
     } = applicant.clone();
-    let knock = JoinRequest {
+    let request = JoinRequest {
         secret: *token.secret.reveal(),
         nonce: nonce(dir)?,
         name: name.clone(),
@@ -102,7 +102,8 @@ pub async fn join(
         url,
         release: release::own().to_owned(),
     };
-    let admitted = knock_everywhere(token, &knock.encode()).await?;
+
+    let admitted = request_admission(token, &request.encode()).await?;
     let Admitted {
         cluster,
         node,
@@ -112,17 +113,19 @@ pub async fn join(
         key,
         neighbours,
     } = admitted;
-    let given = identity::IssuedIdentity {
+
+    let issued = identity::IssuedIdentity {
         authority,
         authority_key: Redacted::new(authority_key),
         certificate,
         key: Redacted::new(key),
     };
-    let identity = identity::join(dir, cluster, node, &name, &given)?;
+    let identity = identity::join(dir, cluster, node, &name, &issued)?;
     tracing::info!(%cluster, %node, "this machine was let into the cluster");
     Ok((identity, neighbours))
 }
 
+/// Returns the stored nonce of an earlier attempt to join, or creates and stores a new one.
 fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     let path = dir.join(NONCE_FILE);
     let io = |source| IdentityError::Io {
@@ -135,6 +138,7 @@ fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     {
         return Ok(nonce);
     }
+
     let nonce = rng::array::<32>().map_err(io)?;
     data_dir::write_whole(&path, codec::hex(&nonce).as_bytes()).map_err(io)?;
     Ok(nonce)
@@ -150,50 +154,57 @@ pub fn forget_join_request(dir: &Path) {
     }
 }
 
-/// The nodes at a token's seed addresses. Those that do not answer in time are left out.
+/// Identifies the nodes at a token's seed addresses. Those that do not respond in time are left
+/// out.
 pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
-    let ask = |seed: &String| {
+    let identify = |seed: &String| {
         let seed = seed.clone();
         async move {
             let node = guest::identify(&seed, token.authority, PEER_DIAL_TIMEOUT).await;
             node.ok().map(|node| (node, seed))
         }
     };
-    join_all(token.seeds.iter().map(ask))
+    join_all(token.seeds.iter().map(identify))
         .await
         .into_iter()
         .flatten()
         .collect()
 }
 
-async fn knock_everywhere(token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
+async fn request_admission(token: &JoinToken, request: &[u8]) -> Result<Admitted, JoinError> {
     let deadline = time::mono() + JOIN_TIMEOUT;
     loop {
-        let mut last = JoinError::Unreachable("it names none".to_owned(), String::new());
+        let mut last_error = JoinError::Unreachable("it names none".to_owned(), String::new());
         for seed in &token.seeds {
-            match knock_at(seed, token, knock).await {
-                Err(error @ JoinError::Unreachable(..)) => last = error,
+            match request_admission_at(seed, token, request).await {
+                Err(error @ JoinError::Unreachable(..)) => last_error = error,
                 other => return other,
             }
         }
+
         if time::mono() >= deadline {
-            return Err(last);
+            return Err(last_error);
         }
-        tracing::info!(reason = %last, "nobody lets this machine in yet; it knocks again");
-        tokio::time::sleep(KNOCK_REST).await;
+        tracing::info!(reason = %last_error, "nobody lets this machine in yet; it knocks again");
+        tokio::time::sleep(JOIN_RETRY_AFTER).await;
     }
 }
 
-async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
-    let answer = guest::ask(seed, token.authority, knock, KNOCK_TIMEOUT).await;
-    let bytes = answer.map_err(|error| match error {
-        guest::AskError::Refused { .. } => JoinError::Refused(error.to_string()),
-        guest::AskError::Unreachable { .. }
-        | guest::AskError::Busy { .. }
-        | guest::AskError::Failed { .. } => {
+async fn request_admission_at(
+    seed: &str,
+    token: &JoinToken,
+    request: &[u8],
+) -> Result<Admitted, JoinError> {
+    let response = guest::ask(seed, token.authority, request, JOIN_REQUEST_TIMEOUT).await;
+    let bytes = response.map_err(|error| match error {
+        guest::GuestError::Refused { .. } => JoinError::Refused(error.to_string()),
+        guest::GuestError::Unreachable { .. }
+        | guest::GuestError::Busy { .. }
+        | guest::GuestError::Failed { .. } => {
             JoinError::Unreachable(error.to_string(), seed.to_owned())
         }
     })?;
+
     match JoinResponse::decode(&bytes) {
         Ok(JoinResponse::Admitted(admitted)) => Ok(*admitted),
         Ok(JoinResponse::Refused(reason)) => Err(JoinError::Refused(reason)),
@@ -209,14 +220,14 @@ pub fn not_yet() -> Vec<u8> {
 
 /// Picks as many addresses as a token holds: the first of every node, then the second of every
 /// node, and so on.
-fn spread(neighbours: &[Neighbour]) -> Vec<String> {
-    let nth = |at: usize| {
+fn pick_seeds(neighbours: &[Neighbour]) -> Vec<String> {
+    let nth_addresses = |at: usize| {
         neighbours
             .iter()
             .filter_map(move |neighbour| neighbour.addresses.get(at).cloned())
     };
     (0..NODE_ADDRESSES_MAX)
-        .flat_map(nth)
+        .flat_map(nth_addresses)
         .take(NODE_ADDRESSES_MAX)
         .collect()
 }
@@ -229,9 +240,9 @@ pub struct Invitation {
     pub token: String,
     #[schemars(transform = schema::time)]
     pub expires_at: String,
-    /// The addresses that the new machine will contact.
+    /// The addresses of the cluster that the new machine will contact.
     pub seeds: Vec<String>,
-    /// The command for the new machine, which makes it serve devices as this one does.
+    /// The command to run on the new machine. It makes that machine serve devices as this one does.
     #[serde(default)]
     pub command: String,
     /// A sentence on whether devices can reach the new machine.
@@ -240,11 +251,12 @@ pub struct Invitation {
 }
 
 /// Returns the `command` and `devices` of an [`Invitation`].
-fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
-    let words: String = match listen {
-        [one] if one.to_string() == listen::EVERYWHERE => String::new(),
-        some => some.iter().map(|url| format!(" --listen {url}")).collect(),
+fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
+    let listen_args: String = match listen {
+        [only] if only.to_string() == listen::EVERYWHERE => String::new(),
+        urls => urls.iter().map(|url| format!(" --listen {url}")).collect(),
     };
+
     let ports: Vec<String> = listen
         .iter()
         .map(|url| url.address.port().to_string())
@@ -261,8 +273,9 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
             ports.join(", ")
         )
     };
-    // Loopback nodes share one machine and are not installed as services. A new machine gets its
-    // program as this one did: by package or download.
+
+    // Nodes that listen on loopback only share one machine and are not installed as services. Any
+    // other new machine gets its program as this one did: by package or download.
     let install = if is_packaged {
         "ringfort install"
     } else {
@@ -273,7 +286,10 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
     } else {
         install
     };
-    (format!("{command} --join {token}{words}"), devices)
+    (
+        format!("{command} --join {token}{words}", words = listen_args),
+        devices,
+    )
 }
 
 /// Invites and admits new nodes.
@@ -298,14 +314,13 @@ impl Joins {
         }
     }
 
-    /// The members and their addresses.
+    /// Returns the members and their addresses.
     pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
         let state = self.control.state();
-        let there = state
+        state
             .members
             .iter()
-            .filter(|(id, _)| state.member(**id).is_some());
-        there
+            .filter(|(id, _)| state.member(**id).is_some())
             .map(|(id, member)| Neighbour {
                 node: *id,
                 addresses: member.addresses.clone(),
@@ -313,17 +328,18 @@ impl Joins {
             .collect()
     }
 
-    /// The seed addresses for a token. Waits briefly if no node has announced one yet.
+    /// Returns the seed addresses for a token. Waits briefly if no node has announced one yet.
     async fn seeds(&self) -> Vec<String> {
         let deadline = time::mono() + SEEDS_TIMEOUT;
-        let mut moved = self.control.watch_index();
+        let mut index_changes = self.control.watch_index();
         loop {
-            let seeds = spread(&self.neighbours());
-            let left = deadline.saturating_duration_since(time::mono());
-            if !seeds.is_empty() || left.is_zero() {
+            let seeds = pick_seeds(&self.neighbours());
+            let remaining = deadline.saturating_duration_since(time::mono());
+            if !seeds.is_empty() || remaining.is_zero() {
                 return seeds;
             }
-            let _late = tokio::time::timeout(left, moved.changed()).await;
+            let _changed_or_elapsed =
+                tokio::time::timeout(remaining, index_changes.changed()).await;
         }
     }
 
@@ -342,13 +358,15 @@ impl Joins {
                 "{SWITCHING}; nothing was changed; try again"
             )));
         }
+
         let replaces = replaces
-            .map(|which| self.control.node_named(which))
+            .map(|node_name| self.control.node_named(node_name))
             .transpose()?;
         if let Some(old) = replaces {
             self.ring.check_replaceable(old, gone_for_good)?;
             self.ring.check_voters(old)?;
         }
+
         let seeds = self.seeds().await;
         if seeds.is_empty() {
             let reason = "no node of this cluster listens to others; start it with --peer-listen ADDRESS:PORT";
@@ -356,6 +374,7 @@ impl Joins {
                 "{reason}; nothing was changed"
             )));
         }
+
         let no_entropy = |source| NodeError::Io {
             doing: "asking for randomness",
             source,
@@ -371,6 +390,7 @@ impl Joins {
             used_by: None,
         };
         let id = self.invites().add(caller, invite).await?;
+
         let token = JoinToken {
             seeds: seeds.clone(),
             authority,
@@ -378,7 +398,7 @@ impl Joins {
             expires_ms,
         }
         .reveal();
-        let (command, devices) = line(
+        let (command, devices) = join_instructions(
             &token,
             &listen::everywhere(self.addresses.listening()),
             program::is_packaged(),
@@ -397,10 +417,10 @@ impl Joins {
         Invites::new(&self.control.group)
     }
 
-    /// Answers a join request.
-    pub async fn let_in(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
-        let welcome = match JoinRequest::decode(bytes) {
-            Ok(knock) => self.admit(from, knock).await,
+    /// Handles an encoded join request, and returns the encoded response.
+    pub async fn handle_join_request(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+        let response = match JoinRequest::decode(bytes) {
+            Ok(request) => self.admit(from, request).await,
             Err(_) if let Some(theirs) = JoinRequest::other_architecture(bytes) => {
                 JoinResponse::Refused(format!(
                     "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the \
@@ -412,10 +432,10 @@ impl Joins {
                 "this is no request to join that this release knows".to_owned(),
             ),
         };
-        welcome.encode()
+        response.encode()
     }
 
-    async fn admit(&self, from: SocketAddr, knock: JoinRequest) -> JoinResponse {
+    async fn admit(&self, from: SocketAddr, request: JoinRequest) -> JoinResponse {
         let JoinRequest {
             secret,
             nonce,
@@ -425,7 +445,7 @@ impl Joins {
             addresses,
             url,
             release,
-        } = knock;
+        } = request;
         let admission = Admission {
             secret_hash: invite::secret_hash(&Redacted::new(secret)),
             key: checksum::sha256(&[&nonce]),
@@ -437,6 +457,7 @@ impl Joins {
             release,
             at_ms: WallTime::now().as_millis(),
         };
+
         let id = match self.propose(from, admission).await {
             Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
             Err(error @ NodeError::Control(Refused::Taken { .. })) => {
@@ -451,30 +472,30 @@ impl Joins {
                 return JoinResponse::Later("the cluster cannot take a decision now".to_owned());
             }
         };
-        if !self
-            .control
-            .state()
-            .may_admit_with(self.authority.now().sha256)
-        {
+
+        let state = self.control.state();
+        if !state.may_admit_with(self.authority.now().sha256) {
             return JoinResponse::Later(SWITCHING.to_owned());
         }
+
         let dir = self.disk.dir().join("identity");
-        let given = match identity::give(&dir, self.cluster.who.cluster, id) {
-            Ok(given) => given,
+        let issued = match identity::give(&dir, self.cluster.who.cluster, id) {
+            Ok(issued) => issued,
             Err(error) => {
                 tracing::error!(%error, "a certificate for a node that is to join could not be made");
                 return JoinResponse::Later("the node cannot make a certificate now".to_owned());
             }
         };
+
         tracing::info!(node = %id, name, "a node was let in");
         tracing::debug!(node = %id, %from, "where it came from");
         JoinResponse::Admitted(Box::new(Admitted {
             cluster: self.cluster.who.cluster,
             node: id,
-            authority: given.authority,
-            authority_key: given.authority_key.reveal().clone(),
-            certificate: given.certificate,
-            key: given.key.reveal().clone(),
+            authority: issued.authority,
+            authority_key: issued.authority_key.reveal().clone(),
+            certificate: issued.certificate,
+            key: issued.key.reveal().clone(),
             neighbours: self.neighbours(),
         }))
     }
@@ -482,27 +503,29 @@ impl Joins {
     async fn propose(&self, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
         self.invites().check(&admission.secret_hash).await?;
+
         let by = Attribution {
             name: "an invite".to_owned(),
             via: Via::Anonymous,
             from: Some(from.ip()),
             at_ms: WallTime::now().as_millis(),
         };
+
         let command = Command::Cluster(Change::Admit(Box::new(admission)));
-        let what = command.in_words();
+        let audit_text = command.in_words();
         let state = self.control.state();
         let record = command.audit_record(&state);
         Ok(self
             .control
             .group
-            .propose(command.with_audit(by, what, record))
+            .propose(command.with_audit(by, audit_text, record))
             .await?)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{JoinError, line, spread};
+    use super::{JoinError, join_instructions, pick_seeds};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::NODE_ADDRESSES_MAX;
     use ringfort_base::listen;
@@ -510,8 +533,9 @@ mod tests {
 
     #[test]
     fn a_new_machine_serves_devices_as_the_one_that_invites() {
-        let of = |url: &str| line("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
-        let packaged = line(
+        let of =
+            |url: &str| join_instructions("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
+        let packaged = join_instructions(
             "TOKEN",
             &listen::everywhere(&[listen::EVERYWHERE.to_owned()]),
             true,
@@ -555,7 +579,7 @@ mod tests {
             node: NodeId(node),
             addresses: (0..count).map(|at| format!("n{node}-{at}:7400")).collect(),
         };
-        let seeds = spread(&[of(1, 5), of(2, 0), of(3, 5), of(4, 1)]);
+        let seeds = pick_seeds(&[of(1, 5), of(2, 0), of(3, 5), of(4, 1)]);
         assert_eq!(seeds.len(), NODE_ADDRESSES_MAX);
         assert_eq!(
             seeds[..5],
@@ -567,6 +591,6 @@ mod tests {
                 "n3-1:7400"
             ]
         );
-        assert_eq!(spread(&[of(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
+        assert_eq!(pick_seeds(&[of(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
     }
 }

@@ -1,6 +1,6 @@
-//! A process that is about to exit sends the reason to its peers. It exits after a short fixed
-//! time, whether or not they received it. This file also tracks why a peer is down: its last words,
-//! its crash report, or neither.
+//! Sends the reason for an exit to the peers, in the notice `LastWords`. The process exits after a
+//! short fixed time, whether or not they received it. This file also tracks why a peer is down,
+//! from that notice or from its crash report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -23,54 +23,59 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 
 /// How long an exiting process waits for its message to go out.
-const LAST_WORDS: Duration = Duration::from_millis(150);
+const SEND_TIMEOUT: Duration = Duration::from_millis(150);
 const LAST_WORDS_BYTES_MAX: usize = 512;
 
-/// Last words may arrive this much before the last gossip, because they use different lanes. It is
-/// shorter than any restart, so they are not attributed to the next run.
+/// The notice may arrive this much before the peer's last gossip, because they use different lanes.
+/// The time is shorter than any restart, so the notice is not attributed to the next run.
 const ORDER_SLACK_MS: u64 = 300;
 
-static SPEAKER: OnceLock<Arc<Ends>> = OnceLock::new();
+static SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
 
-/// Registers the node that [`last_words`] speaks for. Only the first call counts.
-pub fn speaks(ends: &Arc<Ends>) {
-    let _first_counts = SPEAKER.set(ends.clone());
+/// Registers the node for which [`last_words`] sends its notice. Only the first call counts.
+pub fn register_exit_sender(exits: &Arc<PeerExits>) {
+    let _already_set = SENDER.set(exits.clone());
 }
 
-/// Tells all peers why this process exits, and returns within `LAST_WORDS`. It sends from its own
-/// thread, which can hang on a lock without blocking the exit.
+/// Sends all peers the reason why this process exits, and returns within `SEND_TIMEOUT`. It sends
+/// from its own thread, which can hang on a lock without blocking the exit.
 pub fn last_words(reason: &str) {
-    let Some(ends) = SPEAKER.get() else { return };
+    let Some(exits) = SENDER.get() else { return };
     let reason = cut(reason.to_owned(), LAST_WORDS_BYTES_MAX);
-    let (never, silent) = mpsc::sync_channel::<()>(1);
-    let said = thread::Builder::new()
+
+    let (done_sender, done) = mpsc::sync_channel::<()>(1);
+    let spawned = thread::Builder::new()
         .name("last-words".to_owned())
         .spawn(move || {
-            let word = Notice::LastWords { reason };
-            let blackbox_peers = ends.blackbox_peers();
-            let is_heard = !blackbox_peers.is_empty();
-            blackbox_peers
-                .into_iter()
-                .for_each(|peer| ends.cluster.say(peer, &word));
-            if is_heard {
-                // Make the caller wait its full time, while the runtime writes the messages.
+            let notice = Notice::LastWords { reason };
+            let peers = exits.blackbox_peers();
+            let has_peers = !peers.is_empty();
+            for peer in peers {
+                exits.cluster.say(peer, &notice);
+            }
+
+            if has_peers {
+                // Parking makes the caller wait its full time, while the runtime writes the
+                // messages.
                 thread::park();
             }
-            drop(never);
+            drop(done_sender);
         });
-    if said.is_ok() {
-        let _time_is_over = silent.recv_timeout(LAST_WORDS);
+
+    if spawned.is_ok() {
+        let _done_or_elapsed = done.recv_timeout(SEND_TIMEOUT);
     }
 }
 
+/// What this node knows about the last exit of a peer.
 #[derive(Debug, Clone, Default)]
-struct End {
-    /// On this node's steady clock. Later gossip belongs to another run.
+struct PeerExit {
+    /// Gossip after this time, on this node's steady clock, belongs to a later run of the peer.
     until: SteadyTime,
     /// When this node learned of the exit, on the same clock.
-    heard_at: SteadyTime,
-    /// The time of the exit from a crash report, by that machine's wall clock. `None` for last
-    /// words.
+    received_at: SteadyTime,
+    /// The time of the exit from a crash report, by the peer's wall clock. It is `None` if the exit
+    /// is known from the peer's notice.
     reported_ms: Option<u64>,
     text: String,
     /// The node serves its rescue console after the exit.
@@ -78,13 +83,13 @@ struct End {
 }
 
 /// Records how other nodes exited.
-pub struct Ends {
+pub struct PeerExits {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    known: Mutex<BTreeMap<NodeId, End>>,
+    known: Mutex<BTreeMap<NodeId, PeerExit>>,
 }
 
-impl Ends {
+impl PeerExits {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -93,27 +98,28 @@ impl Ends {
         }
     }
 
-    pub fn hear_last_words(&self, from: NodeId, reason: String) {
+    pub fn handle_last_words(&self, from: NodeId, reason: String) {
         if self.control.state().member(from).is_none() {
             return;
         }
+
         let reason = crash::line(reason, LAST_WORDS_BYTES_MAX);
         tracing::warn!(%from, reason, "a node ends itself, and says why");
         let text = format!("ended itself and said why: {reason}");
-        self.note(
+        self.record(
             from,
             ORDER_SLACK_MS,
-            End {
+            PeerExit {
                 text,
-                ..End::default()
+                ..PeerExit::default()
             },
         );
     }
 
     /// Records a crash report, and returns a phrase to follow the node's name. If the report only
-    /// guesses the cause and the node sent last words, returns those. `None` if an earlier report
-    /// covered this exit.
-    pub fn note_end(&self, report: &Report) -> Option<(String, CrashCause)> {
+    /// guesses the cause and the node sent a notice of its exit, the phrase comes from that notice.
+    /// Returns `None` if an earlier report covered this exit.
+    pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.short().cause();
         let Report {
             node,
@@ -121,37 +127,39 @@ impl Ends {
             rescue,
             ..
         } = *report;
-        match self.end_known(report) {
-            Some(End {
+
+        match self.known_exit(report) {
+            Some(PeerExit {
                 reported_ms: Some(_),
                 ..
             }) => None,
-            // Its supervisor has announced the crash, but could not store a report.
-            Some(end) if cause == CrashCause::Unrecorded => Some((end.text, CrashCause::Disk)),
-            Some(end) => Some((end.text, cause)),
+            // The node's supervisor has announced the crash, but could not store a report.
+            Some(exit) if cause == CrashCause::Unrecorded => Some((exit.text, CrashCause::Disk)),
+            Some(exit) => Some((exit.text, cause)),
             None => {
                 let text = format!("failed: {}", report.reason);
-                let end = End {
+                let exit = PeerExit {
                     text: text.clone(),
                     rescue,
                     reported_ms: Some(at_ms),
-                    ..End::default()
+                    ..PeerExit::default()
                 };
-                self.note(node, 0, end);
+                self.record(node, 0, exit);
                 Some((text, cause))
             }
         }
     }
 
-    /// The known exit of the run, if its report only guesses the cause. Clocks differ between
-    /// machines, so this compares ages instead of times. A report that was delayed for long can
-    /// fail to match a short run.
-    fn end_known(&self, report: &Report) -> Option<End> {
+    /// Returns the known exit of the report's run, if the report only guesses the cause. Clocks
+    /// differ between machines, so this compares ages instead of times. A report that was delayed
+    /// for long can fail to match a short run.
+    fn known_exit(&self, report: &Report) -> Option<PeerExit> {
         let since_ms = report.since_ms?;
-        let began_ago_ms = report.id.made_ms().saturating_sub(since_ms);
-        let is_of_that_run = |end: &&End| match end.reported_ms {
+        let run_age_ms = report.id.made_ms().saturating_sub(since_ms);
+
+        let is_of_that_run = |exit: &&PeerExit| match exit.reported_ms {
             Some(at_ms) => at_ms > since_ms,
-            None => end.heard_at.elapsed() < Duration::from_millis(began_ago_ms),
+            None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
         };
         self.known
             .lock()
@@ -160,63 +168,68 @@ impl Ends {
             .cloned()
     }
 
-    /// How a node that is down exited, according to its last words or a crash report.
-    pub fn end_told(&self, node: NodeId, seen: &PeerState) -> Option<String> {
-        self.end_of(node, seen).map(|end| end.text)
+    /// Describes how a node that is down exited, according to its notice or a crash report.
+    pub fn reported_exit(&self, node: NodeId, seen: &PeerState) -> Option<String> {
+        self.current_exit(node, seen).map(|exit| exit.text)
     }
 
-    /// Whether a node that is down serves its rescue console, as its last report says.
+    /// Whether a node that is down serves its rescue console, according to its last report.
     pub fn is_rescued(&self, node: NodeId, seen: &PeerState) -> bool {
-        self.end_of(node, seen).is_some_and(|end| end.rescue)
+        self.current_exit(node, seen)
+            .is_some_and(|exit| exit.rescue)
     }
 
-    fn end_of(&self, node: NodeId, seen: &PeerState) -> Option<End> {
+    fn current_exit(&self, node: NodeId, seen: &PeerState) -> Option<PeerExit> {
         // `Leaving` counts too: a node that announced a restart and then failed does not come back
         // by itself.
-        let said_ms = seen
-            .said_ms
-            .filter(|_| matches!(seen.status, Status::Down | Status::Leaving))?;
+        if !matches!(seen.status, Status::Down | Status::Leaving) {
+            return None;
+        }
+        let last_gossip_ms = seen.said_ms?;
+
         self.known
             .lock()
             .get(&node)
-            .filter(|end| end.until >= SteadyTime::from_millis(said_ms))
+            .filter(|exit| exit.until >= SteadyTime::from_millis(last_gossip_ms))
             .cloned()
     }
 
-    /// Why a node is down, as a phrase to follow its name.
+    /// Describes why a node is down, as a phrase to follow its name.
     pub(crate) fn why_down(&self, node: NodeId, seen: &PeerState) -> String {
-        if let Some(end) = self.end_told(node, seen) {
-            return end;
+        if let Some(exit) = self.reported_exit(node, seen) {
+            return exit;
         }
-        let heard = seen
-            .said_ms
-            .filter(|_| seen.status == Status::Down)
-            .map(|said_ms| {
-                let ago = SteadyTime::from_millis(said_ms).elapsed();
-                (WallTime::now() - ago).rfc3339()
-            });
-        down_in_words(seen.reason, heard.as_deref())
+
+        let last_gossip = match seen.said_ms {
+            Some(at_ms) if seen.status == Status::Down => {
+                let age = SteadyTime::from_millis(at_ms).elapsed();
+                Some((WallTime::now() - age).rfc3339())
+            }
+            _ => None,
+        };
+        describe_down(seen.reason, last_gossip.as_deref())
     }
 
-    fn note(&self, node: NodeId, slack_ms: u64, end: End) {
-        let heard_at = SteadyTime::now();
+    fn record(&self, node: NodeId, slack_ms: u64, exit: PeerExit) {
+        let received_at = SteadyTime::now();
         self.known.lock().insert(
             node,
-            End {
-                until: heard_at + Duration::from_millis(slack_ms),
-                heard_at,
-                ..end
+            PeerExit {
+                until: received_at + Duration::from_millis(slack_ms),
+                received_at,
+                ..exit
             },
         );
     }
 
-    /// The peers that keep this node's black box, in order of preference: owners first, among them
-    /// those in other zones, then by id.
+    /// Returns the peers that keep this node's black box, in order of preference: owners first,
+    /// among them those in other zones, then by id.
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
         let me = self.cluster.who.node;
         let zone = |node: NodeId| state.member(node).map(|member| member.zone.clone());
-        let own = zone(me);
+        let own_zone = zone(me);
+
         let mut others: Vec<NodeId> = state
             .members
             .keys()
@@ -224,26 +237,28 @@ impl Ends {
             .filter(|node| *node != me)
             .collect();
         others.retain(|node| state.member(*node).is_some());
-        // Ids count upwards from this node's and wrap around.
+
         let owns = |node: NodeId| {
             state
                 .layout
                 .assignments()
                 .any(|(_, assignment)| assignment.now.owners.contains(&node))
         };
+        // The order by id starts after this node's id and wraps around.
         sort::by_key(&mut others, |node| {
-            (!owns(*node), zone(*node) == own, *node < me, *node)
+            (!owns(*node), zone(*node) == own_zone, *node < me, *node)
         });
         others
     }
 }
 
-/// The reason, with the time of the last news from the node.
-fn down_in_words(reason: Reason, heard: Option<&str>) -> String {
+/// Describes the reason, with the time of the node's last gossip if that is known.
+fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
     let words = reason.in_words();
-    let Some(at) = heard else {
+    let Some(at) = last_gossip else {
         return words.to_owned();
     };
+
     match reason {
         // The node announced its stop or is refused, so it did not vanish.
         Reason::Restarts
@@ -266,17 +281,17 @@ mod tests {
     #[test]
     fn who_said_that_it_restarts_has_not_vanished_without_a_word() {
         let at = Some("2026-11-29T18:00:00Z");
-        let silent = super::down_in_words(Reason::NoAnswer, at);
+        let silent = super::describe_down(Reason::NoAnswer, at);
         assert!(
             silent.starts_with("vanished without a word: it gave no answer"),
             "{silent}"
         );
         assert_eq!(
-            super::down_in_words(Reason::RestartedNot, at),
+            super::describe_down(Reason::RestartedNot, at),
             "said that it restarts and has not come back; the last news of it came at 2026-11-29T18:00:00Z"
         );
         assert_eq!(
-            super::down_in_words(Reason::Restarts, None),
+            super::describe_down(Reason::Restarts, None),
             "said that it restarts"
         );
     }

@@ -16,12 +16,12 @@ use ringfort_proto::cluster::member::view::Link;
 
 /// Reconnects closer together than this count as one break, because each lane reconnects
 /// separately.
-const BREAKS_APART: Duration = Duration::from_secs(1);
+const BREAK_GAP_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.
 #[derive(Debug, Default)]
 pub struct Reach {
-    broken: Mutex<BTreeMap<NodeId, Broken>>,
+    broken: Mutex<BTreeMap<NodeId, BrokenLink>>,
     /// Peers that this node connects to but that do not connect back.
     one_way: Mutex<BTreeSet<NodeId>>,
     breaks: Mutex<BTreeMap<NodeId, Breaks>>,
@@ -37,21 +37,22 @@ struct Breaks {
 }
 
 impl Breaks {
-    fn look(&mut self, view: &LinkView, now: Instant) {
+    fn observe(&mut self, view: &LinkView, now: Instant) {
         let up = view.lanes.iter().filter(|lane| lane.state == LaneState::Up);
-        let mut broke = false;
+        let mut has_reconnected = false;
         for lane in up {
             let before = self.up.insert(lane.lane, lane.since);
-            broke |= before.is_some_and(|before| before != lane.since);
+            has_reconnected |= before.is_some_and(|before| before != lane.since);
         }
-        let is_another = |last: &Instant| now.saturating_duration_since(*last) >= BREAKS_APART;
-        if broke && self.at.back().is_none_or(is_another) {
+
+        let is_new_break = |last: &Instant| now.saturating_duration_since(*last) >= BREAK_GAP_MIN;
+        if has_reconnected && self.at.back().is_none_or(is_new_break) {
             self.at.push_back(now);
         }
-        self.forget(now);
+        self.expire(now);
     }
 
-    fn forget(&mut self, now: Instant) {
+    fn expire(&mut self, now: Instant) {
         while self
             .at
             .front()
@@ -63,17 +64,18 @@ impl Breaks {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Broken {
+struct BrokenLink {
     /// The last dial failure.
     why: Option<Trouble>,
-    /// Some lanes are still up.
-    some_pass: bool,
-    /// On all lanes TCP connected but the peer stayed silent, and every dial since has timed out.
+    /// Whether some lanes are still up.
+    has_lane_up: bool,
+    /// Whether TCP connected on all lanes but the peer sent nothing, and every dial since has timed
+    /// out.
     was_mute: bool,
 }
 
 impl Reach {
-    fn broken(&self) -> MutexGuard<'_, BTreeMap<NodeId, Broken>> {
+    fn broken(&self) -> MutexGuard<'_, BTreeMap<NodeId, BrokenLink>> {
         self.broken.lock()
     }
 
@@ -81,19 +83,21 @@ impl Reach {
         self.one_way.lock().clone()
     }
 
-    /// How often the link to a node broke and reconnected within [`FLAPS_WINDOW`].
+    /// Returns how often the link to a node broke and reconnected within [`FLAPS_WINDOW`].
     pub fn breaks(&self, node: NodeId) -> usize {
         let mut breaks = self.breaks.lock();
-        breaks.get_mut(&node).map_or(0, |breaks| {
-            breaks.forget(time::mono());
-            breaks.at.len()
-        })
+        let Some(breaks) = breaks.get_mut(&node) else {
+            return 0;
+        };
+
+        breaks.expire(time::mono());
+        breaks.at.len()
     }
 
-    fn note_way(&self, view: &LinkView) {
-        let calls = view.lanes.iter().any(|lane| lane.state == LaneState::Up);
+    fn update_one_way(&self, view: &LinkView) {
+        let is_connected = view.lanes.iter().any(|lane| lane.state == LaneState::Up);
         let mut one_way = self.one_way.lock();
-        if calls && view.lanes.iter().all(|lane| !lane.inbound) {
+        if is_connected && view.lanes.iter().all(|lane| !lane.inbound) {
             one_way.insert(view.node);
         } else {
             one_way.remove(&view.node);
@@ -102,16 +106,18 @@ impl Reach {
 
     /// Records and classifies the state of a link.
     pub fn note(&self, view: &LinkView) -> Link {
-        self.note_way(view);
+        self.update_one_way(view);
+
         let mut breaks = self.breaks.lock();
         breaks
             .entry(view.node)
             .or_default()
-            .look(view, time::mono());
+            .observe(view, time::mono());
         drop(breaks);
-        let is = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
-        let up = is(LaneState::Up);
-        let down = is(LaneState::Down);
+
+        let count_lanes = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
+        let up = count_lanes(LaneState::Up);
+        let down = count_lanes(LaneState::Down);
         if down == 0 {
             self.broken().remove(&view.node);
             return if up == view.lanes.len() {
@@ -120,66 +126,81 @@ impl Reach {
                 Link::Unknown
             };
         }
+
         let mut why = view
             .lanes
             .iter()
             .filter(|lane| lane.state == LaneState::Down)
             .find_map(|lane| lane.why.clone());
-        let all_say = |kinds: &[Kind]| {
+        let all_failed_with = |kinds: &[Kind]| {
             view.lanes.iter().all(|lane| {
                 lane.why
                     .as_ref()
                     .is_some_and(|why| kinds.contains(&why.kind))
             })
         };
+
         let mut broken = self.broken();
-        let before = broken.get(&view.node).is_some_and(|before| before.was_mute);
-        let was_mute = all_say(&[Kind::Mute]) || before && all_say(&[Kind::Mute, Kind::NoAnswer]);
-        // These dials fill the accept queue of a frozen process. Its kernel then drops further
+        let was_mute_before = broken
+            .get(&view.node)
+            .is_some_and(|previous| previous.was_mute);
+        let was_mute = all_failed_with(&[Kind::Mute])
+            || was_mute_before && all_failed_with(&[Kind::Mute, Kind::NoAnswer]);
+        // Repeated dials fill the accept queue of a frozen process. Its kernel then drops further
         // ones, as if the machine were off.
-        if let Some(why) = why
-            .as_mut()
-            .filter(|why| was_mute && why.kind == Kind::NoAnswer)
+        if was_mute
+            && let Some(why) = &mut why
+            && why.kind == Kind::NoAnswer
         {
             why.kind = Kind::Mute;
             why.text += "; before, it took connections and said nothing, so its queue of them is likely full";
         }
+
         broken.insert(
             view.node,
-            Broken {
+            BrokenLink {
                 why,
-                some_pass: up > 0,
+                has_lane_up: up > 0,
                 was_mute,
             },
         );
         Link::Broken
     }
 
-    /// The last dial failure. `None` if any lane is up.
+    /// Returns the last dial failure, or `None` if any lane is up.
     pub fn trouble(&self, node: NodeId) -> Option<Trouble> {
         self.broken()
             .get(&node)
-            .filter(|broken| !broken.some_pass)?
+            .filter(|broken| !broken.has_lane_up)?
             .why
             .clone()
     }
 
-    /// Why a node is unreachable, as a sentence with a leading space. Empty if the cause is
-    /// unknown.
+    /// Describes why a node is unreachable, as a sentence with a leading space. The text is empty
+    /// if the cause is unknown.
     pub fn why(&self, node: NodeId) -> String {
-        let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else {
+        let Some(BrokenLink {
+            why, has_lane_up, ..
+        }) = self.broken().get(&node).cloned()
+        else {
             return String::new();
         };
-        if let Some(Trouble { text, .. }) = why.as_ref().filter(|why| why.kind == Kind::Here) {
+
+        if let Some(Trouble {
+            kind: Kind::Here,
+            text,
+        }) = &why
+        {
             return format!(
                 " It is this machine that gives no further connections: its local ports are used up by some program, or it has lost its \
                  address (\"{text}\"). `ss -tan` says who holds them."
             );
         }
+
         let why = why.map(|why| format!("the last try to connect ended with \"{why}\""));
         let passes = "what goes by a connection of before still passes, as where large packets are dropped on the way (MTU), or \
                       a firewall keeps new connections out";
-        match (some_pass, why) {
+        match (has_lane_up, why) {
             (true, Some(why)) => format!(" Of the links between the two {passes}; {why}."),
             (true, None) => format!(" Of the links between the two {passes}."),
             (false, Some(why)) => format!(" Here {why}."),
@@ -222,7 +243,7 @@ mod tests {
             node: NodeId(2),
             addresses: Vec::new(),
             lanes,
-            last_heard: None,
+            last_received: None,
         }
     }
 
@@ -268,16 +289,16 @@ mod tests {
             view
         };
         for second in 0..10 {
-            breaks.look(&view(at(second)), at(second));
-            breaks.look(&link([LaneState::Down; 4]), at(second));
+            breaks.observe(&view(at(second)), at(second));
+            breaks.observe(&link([LaneState::Down; 4]), at(second));
         }
         assert_eq!(breaks.at.len(), 9, "the first was no break");
-        breaks.look(
+        breaks.observe(
             &view(at(9) + Duration::from_millis(10)),
             at(9) + Duration::from_millis(10),
         );
         assert_eq!(breaks.at.len(), 9);
-        breaks.forget(at(65));
+        breaks.expire(at(65));
         assert_eq!(breaks.at.len(), 4);
     }
 

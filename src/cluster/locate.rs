@@ -1,5 +1,5 @@
-//! Shows the owners of a key and the state of each copy. It asks all owners at once, and names
-//! those that do not answer in time, with the reason. It shows no values and repairs nothing.
+//! Shows the owners of a key and the state of each copy. It queries all owners at once, and names
+//! those that do not respond in time, with the reason. It shows no values and repairs nothing.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use ringfort_proto::cluster::ring;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
+use ringfort_proto::message::{Holding, Request, Response, Why, WireKey};
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
 /// The time for all owners to answer. An operator waits at a terminal and should have the result
 /// within two seconds.
-const WHERE_BUDGET: Duration = Duration::from_millis(1500);
+const LOCATE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Whereabouts")]
@@ -29,13 +29,13 @@ pub struct KeyLocation {
     /// are the partition.
     pub hash: String,
     pub partition: PartitionId,
-    /// The layout version in which this partition's rules last changed.
+    /// The layout version in which the owners or the phase of this partition last changed.
     pub epoch: u64,
     /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved
     /// to them.
     #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
     pub phase: String,
-    /// In order of preference, current owners before future ones.
+    /// The owners in order of preference, current ones before future ones.
     pub owners: Vec<OwnerView>,
 }
 
@@ -43,16 +43,16 @@ pub struct KeyLocation {
 pub struct OwnerView {
     pub node: NodeId,
     pub name: String,
-    /// The lists that it is in: `now`, `next`.
+    /// The owner lists that include the node: `now` for the current one, `next` for the new one.
     #[schemars(transform = schema::one_of(&["now", "next"]))]
     pub lists: Vec<String>,
-    /// Whether it is synced in all of those lists. Only then does it count in reads.
+    /// Whether the node is synced in all of those lists. Only then does it count in reads.
     pub synced: bool,
     pub holds: Option<Held>,
-    /// Why `holds` is null.
+    /// The reason why `holds` is null.
     pub why: Option<String>,
-    /// Whether this node may have an undelivered hint of this key for that owner. Hints on disk are
-    /// not searched.
+    /// Whether the reporting node may have an undelivered hint of this key for this owner. Hints on
+    /// disk are not searched.
     pub hint_pending: bool,
 }
 
@@ -63,9 +63,9 @@ pub struct Held {
     /// A digest of the causal context and the values' writes; null if there is no copy. Equal
     /// digests mean equal copies.
     pub context: Option<String>,
-    /// Bytes of the values.
+    /// The total size of the values, in bytes.
     pub size: u64,
-    /// Readable values: 0 for a deleted or expired key, several for siblings.
+    /// The number of readable values: 0 for a deleted or expired key, several for siblings.
     pub values: u32,
 }
 
@@ -83,6 +83,7 @@ impl Ring {
         let bucket = view.of_any_kind(bucket)?;
         let index_key = IndexKey::new(bucket.id, key);
         let assignment = view.assignment(index_key.partition());
+
         let owners = assignment
             .write_owners(bucket.numbers)
             .map(|owner| self.owner_view(&view, bucket.numbers, owner, &index_key));
@@ -103,29 +104,27 @@ impl Ring {
         key: &IndexKey,
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // A list may be longer than the bucket's `n`.
+        // A list may be longer than the bucket's `n`, so only its write quorum counts.
         let counted: Vec<bool> = assignment
             .writes(numbers)
             .map(|quorum| quorum.owners.contains(&owner))
             .collect();
-        let lists = assignment
-            .lists()
-            .zip(["now", "next"])
-            .zip(counted)
-            .filter(|(_, counted)| *counted);
-        let lists: Vec<_> = lists
-            .map(|((list, name), _)| (name, list.is_synced(owner)))
-            .collect();
-        let held = if owner == self.cluster.who.node {
-            // A node that is not serving yet may not know what it owns.
-            if self.cluster.is_serving() {
-                in_words(self.replica.holding(key))
-            } else {
-                Err(NOT_READY)
+        let mut lists = Vec::new();
+        for ((list, name), is_counted) in assignment.lists().zip(["now", "next"]).zip(counted) {
+            if is_counted {
+                lists.push((name, list.is_synced(owner)));
             }
+        }
+
+        let held = if owner != self.cluster.who.node {
+            self.request_copy_summary(view, owner, key).await
+        } else if self.cluster.is_serving() {
+            summarize_copy(self.replica.holding(key))
         } else {
-            self.ask_what_is_held(view, owner, key).await
+            // A node that is not serving yet may not know what it owns.
+            Err(NOT_READY)
         };
+
         OwnerView {
             node: owner,
             name: view
@@ -142,7 +141,7 @@ impl Ring {
         }
     }
 
-    async fn ask_what_is_held(
+    async fn request_copy_summary(
         &self,
         view: &View,
         owner: NodeId,
@@ -151,35 +150,22 @@ impl Ring {
         let request = Request::Where {
             key: WireKey::from(key),
         };
-        let body = self
-            .keys
-            .question(view, key.partition(), time::millis(WHERE_BUDGET), request);
-        let answer = tokio::time::timeout(
-            WHERE_BUDGET,
-            self.cluster.ask(owner, Lane::Requests, body, WHERE_BUDGET),
-        )
-        .await;
-        match answer.unwrap_or(Err(NotAnswered::Silent)) {
-            Ok(ResponseFrame {
-                response: Response::Where(holding),
-                ..
-            }) => in_words(holding),
-            Ok(ResponseFrame {
-                response: Response::Refused(Why::Stale),
-                ..
-            }) => Err("it knows of a newer layout; ask again"),
-            Ok(ResponseFrame {
-                response: Response::Refused(Why::NotOwner),
-                ..
-            }) => Err("it does not take itself for an owner"),
-            Ok(ResponseFrame {
-                response: Response::Refused(Why::NotYet | Why::BelowFloor),
-                ..
-            }) => Err(NOT_READY),
-            Ok(ResponseFrame {
-                response: Response::Refused(Why::Invalid | Why::Failed),
-                ..
-            }) => Err("it could not read the key"),
+        let body =
+            self.keys
+                .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
+        let call = self
+            .cluster
+            .ask(owner, Lane::Requests, body, LOCATE_TIMEOUT);
+        let result = tokio::time::timeout(LOCATE_TIMEOUT, call)
+            .await
+            .unwrap_or(Err(NotAnswered::Silent));
+
+        match result.map(|frame| frame.response) {
+            Ok(Response::Where(holding)) => summarize_copy(holding),
+            Ok(Response::Refused(Why::Stale)) => Err("it knows of a newer layout; ask again"),
+            Ok(Response::Refused(Why::NotOwner)) => Err("it does not take itself for an owner"),
+            Ok(Response::Refused(Why::NotYet | Why::BelowFloor)) => Err(NOT_READY),
+            Ok(Response::Refused(Why::Invalid | Why::Failed)) => Err("it could not read the key"),
             Ok(_) => Err("its answer is not understood"),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),
@@ -189,7 +175,7 @@ impl Ring {
 
 const NOT_READY: &str = "it is not ready, or does not know the layout yet";
 
-fn in_words(holding: Holding) -> Result<Held, &'static str> {
+fn summarize_copy(holding: Holding) -> Result<Held, &'static str> {
     match holding {
         Holding::Nothing => Ok(Held {
             context: None,

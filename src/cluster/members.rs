@@ -15,9 +15,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::durability::Durability;
-use crate::last_words::Ends;
+use crate::last_words::PeerExits;
 use crate::links::Reach;
-use crate::peers::{GossipMessage, Way};
+use crate::peers::{GossipMessage, GossipTransport};
 use crate::repair::nodes::digest_of_members;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
@@ -43,8 +43,9 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::{Runtime, worker};
 
-/// Status changes kept per peer: enough for one bad night.
-const TURNS_KEPT: usize = 16;
+/// The number of status changes that are kept for each peer. That covers one night of repeated
+/// failures.
+const STATUS_CHANGES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Member")]
@@ -53,51 +54,53 @@ pub struct MemberView {
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// `up`, `suspect`, `down`, `leaving` or `gone`.
+    /// The node's state as the reporting node sees it: `up`, `suspect`, `down`, `leaving` or
+    /// `gone`.
     #[schemars(transform = schema::one_of(&["up", "suspect", "down", "leaving", "gone"]))]
     pub state: String,
-    /// `joining`, `member`, `leaving` or `removed`.
+    /// The node's membership: `joining`, `member`, `leaving` or `removed`.
     pub part: MemberState,
-    /// `yes`, `draining`, `recovering` or `no`.
+    /// Whether the node serves requests: `yes`, `draining`, `recovering` or `no`.
     #[schemars(transform = schema::one_of(&["yes", "draining", "recovering", "no"]))]
     pub serving: String,
-    /// Whether this node's lanes reach it: `good`, `broken` or `unknown`.
+    /// The state of the reporting node's connections to the node: `good`, `broken` or `unknown`.
     #[schemars(transform = schema::one_of(&["good", "broken", "unknown"]))]
     pub link: String,
     pub release: String,
-    /// When this node noticed that state, so never before this node's own start. Gossip carries no
-    /// uptime.
+    /// When the reporting node noticed that state. This is never before the reporting node's own
+    /// start, because gossip carries no uptime.
     #[schemars(transform = schema::time)]
     pub since: String,
     pub reason: String,
-    /// Where other nodes reach it.
+    /// The addresses at which other nodes reach the node.
     pub addresses: Vec<String>,
     pub url: Option<String>,
-    /// It listens on loopback only: devices on other machines cannot reach it.
+    /// Whether the node listens on loopback only, so that devices on other machines cannot reach
+    /// it.
     #[serde(default)]
     pub loopback_only: bool,
-    /// Whether it votes in the control group.
+    /// Whether the node votes in the control group.
     pub voter: bool,
-    /// Set while devices are sent to other nodes.
+    /// The drain that sends the node's devices to other nodes; null if there is none.
     pub drain: Option<DrainView>,
-    /// Its own report of its load; null if it never sent one.
+    /// The node's own report of its load; null if it never sent one.
     pub figures: Option<FiguresView>,
-    /// It owns nothing until a third machine joins. `reason` says so.
+    /// Whether the node owns nothing until a third machine joins. `reason` then explains that.
     #[serde(skip)]
     pub waits: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FiguresView {
-    /// Processor use of its machine, in percent.
+    /// The processor use of the machine, in percent.
     pub load: u8,
-    /// Averaged over the last minute.
+    /// Requests per second, averaged over the last minute.
     pub requests_per_s: u32,
-    /// In bytes.
+    /// The free space of the data disk, in bytes.
     pub disk_free: u64,
-    /// In bytes.
+    /// The size of the data disk, in bytes.
     pub disk_total: u64,
-    /// In bytes.
+    /// The size of the stored data, in bytes.
     pub stored: u64,
 }
 
@@ -117,19 +120,19 @@ pub struct Membership {
     pub(crate) control: Arc<Control>,
     pub(crate) stopping: Stopping,
     pub(crate) durability: Arc<Durability>,
-    pub(crate) ends: Arc<Ends>,
+    pub(crate) exits: Arc<PeerExits>,
     pub reach: Reach,
     /// The status changes of each peer, oldest first.
-    pub(crate) past: Mutex<BTreeMap<NodeId, VecDeque<Turn>>>,
+    pub(crate) status_history: Mutex<BTreeMap<NodeId, VecDeque<StatusChange>>>,
     /// Ids that two machines use, and when that was last seen.
     pub(crate) twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// The addresses that this node announces.
-    pub(crate) said_at: Mutex<Vec<String>>,
+    pub(crate) announced_addresses: Mutex<Vec<String>>,
     pub(crate) lateness: Mutex<Lateness>,
 }
 
 impl Membership {
-    pub fn new(runtime: &Runtime, durability: Arc<Durability>, ends: Arc<Ends>) -> Self {
+    pub fn new(runtime: &Runtime, durability: Arc<Durability>, exits: Arc<PeerExits>) -> Self {
         Self {
             addresses: runtime.addresses.clone(),
             authority: runtime.authority.clone(),
@@ -138,26 +141,28 @@ impl Membership {
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
             durability,
-            ends,
+            exits,
             reach: Reach::default(),
-            past: Mutex::default(),
+            status_history: Mutex::default(),
             twins: Mutex::default(),
-            said_at: Mutex::default(),
+            announced_addresses: Mutex::default(),
             lateness: Mutex::default(),
         }
     }
 
     /// Runs the failure detector until the node closes.
-    pub async fn run(self: Arc<Self>, way: Way) {
-        // There are no peers. Wait anyway, because a finished task would look as if it had failed.
-        let Way {
+    pub async fn run(self: Arc<Self>, transport: GossipTransport) {
+        // A node that does not listen for peers has nothing to do. It waits anyway, because a
+        // finished task would count as failed.
+        let GossipTransport {
             peers: Some(peers),
             gossip,
             ..
-        } = way
+        } = transport
         else {
             return self.closing.begun().await;
         };
+
         let start = self.cluster.marks.read(|marks| marks.starts);
         let setup = Setup {
             cluster: self.cluster.who.cluster,
@@ -171,48 +176,48 @@ impl Membership {
             membership: self,
             peers,
             links: BTreeMap::new(),
-            chores: None,
+            reconciliation: None,
             stopping: false,
         };
         gossiper.run(gossip).await;
     }
 
-    /// The status changes of a node that this node saw, latest first.
+    /// Returns the status changes of a node that this node saw, latest first.
     pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
-        let past = self.past.lock();
-        let turns = past.get(&node).into_iter().flatten().rev();
-        turns
-            .map(|turn| PastView {
-                state: status_in_words(turn.status),
-                reason: turn.reason.in_words(),
-                since: turn.at.rfc3339(),
+        let status_history = self.status_history.lock();
+        let changes = status_history.get(&node).into_iter().flatten().rev();
+        changes
+            .map(|change| PastView {
+                state: status_name(change.status),
+                reason: change.reason.in_words(),
+                since: change.at.rfc3339(),
             })
             .collect()
     }
 
-    /// How often a node was suspected within [`FLAPS_WINDOW`].
-    pub fn doubts(&self, node: NodeId) -> usize {
+    /// Returns how often a node was suspected within [`FLAPS_WINDOW`].
+    pub fn suspicions(&self, node: NodeId) -> usize {
         let since = WallTime::now() - FLAPS_WINDOW;
-        let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at >= since;
-        self.past
+        let is_suspicion =
+            |change: &&StatusChange| change.status == Status::Suspect && change.at >= since;
+        self.status_history
             .lock()
             .get(&node)
             .into_iter()
             .flatten()
-            .filter(is_doubt)
+            .filter(is_suspicion)
             .count()
     }
 
-    /// All nodes that are not removed, sorted by id.
+    /// Returns all nodes that are not removed, sorted by id.
     pub fn list(&self) -> Vec<MemberView> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let voters = self.control.group.voters();
-        let there = state
+        state
             .members
             .iter()
-            .filter(|(_, member)| member.state != MemberState::Removed);
-        there
+            .filter(|(_, member)| member.state != MemberState::Removed)
             .map(|(id, member)| {
                 self.member_view(*id, member, peer_status.get(id), voters.contains(id))
             })
@@ -226,25 +231,26 @@ impl Membership {
         seen: Option<&PeerState>,
         voter: bool,
     ) -> MemberView {
-        let me = id == self.cluster.who.node;
+        let is_me = id == self.cluster.who.node;
         let news = seen.and_then(|seen| seen.news.clone());
-        let figures = if me {
+        let figures = if is_me {
             Some(self.cluster.own_load())
         } else {
             news.as_ref().map(LoadReport::of)
         };
-        let wall =
+
+        let to_rfc3339 =
             |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
         let (state, since, reason) = match seen {
-            _ if me => (
+            _ if is_me => (
                 "up",
                 (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
                 "it answers you".to_owned(),
             ),
             Some(seen) => (
-                status_in_words(seen.status),
-                wall(seen.since_ms),
-                self.ends.why_down(id, seen),
+                status_name(seen.status),
+                to_rfc3339(seen.since_ms),
+                self.exits.why_down(id, seen),
             ),
             None => (
                 "down",
@@ -252,11 +258,27 @@ impl Membership {
                 "it was not heard yet".to_owned(),
             ),
         };
-        let waits_because = (state == "up" && member.state == MemberState::Joining)
-            .then(|| self.waits_beside(id))
-            .flatten();
-        let waits = waits_because.is_some();
-        let reason = waits_because.unwrap_or(reason);
+
+        let waiting_reason = if state == "up" && member.state == MemberState::Joining {
+            self.waiting_reason(id)
+        } else {
+            None
+        };
+        let waits = waiting_reason.is_some();
+        let reason = waiting_reason.unwrap_or(reason);
+
+        let serving = if is_me {
+            self.serving()
+        } else {
+            seen.map_or(Serving::No, serving_of)
+        };
+        let link = match seen.map(|seen| seen.link) {
+            _ if is_me => "good",
+            Some(Link::Good) => "good",
+            Some(Link::Broken) => "broken",
+            Some(Link::Unknown) | None => "unknown",
+        };
+
         MemberView {
             id,
             name: member.name.clone(),
@@ -264,18 +286,8 @@ impl Membership {
             weight: member.weight,
             state: state.to_owned(),
             part: member.state,
-            serving: serving_in_words(if me {
-                self.serving()
-            } else {
-                seen.map_or(Serving::No, serving_of)
-            })
-            .to_owned(),
-            link: match seen.map(|seen| seen.link) {
-                _ if me => "good".to_owned(),
-                Some(Link::Good) => "good".to_owned(),
-                Some(Link::Broken) => "broken".to_owned(),
-                Some(Link::Unknown) | None => "unknown".to_owned(),
-            },
+            serving: serving_name(serving).to_owned(),
+            link: link.to_owned(),
             release: news.map_or_else(|| member.release.clone(), |news| news.release),
             since,
             reason,
@@ -287,20 +299,20 @@ impl Membership {
                 reason: drain.reason,
                 until: drain.until_ms.map(time::rfc3339),
             }),
-            figures: figures.map(|told| FiguresView {
-                load: told.load,
-                requests_per_s: told.requests_per_s,
-                disk_free: told.disk.free,
-                disk_total: told.disk.total,
-                stored: told.disk.stored,
+            figures: figures.map(|report| FiguresView {
+                load: report.load,
+                requests_per_s: report.requests_per_s,
+                disk_free: report.disk.free,
+                disk_total: report.disk.total,
+                stored: report.disk.stored,
             }),
             waits,
         }
     }
 
-    /// The reason to show for a second node that owns nothing yet: two owners would survive no more
-    /// failures than one.
-    fn waits_beside(&self, node: NodeId) -> Option<String> {
+    /// Returns the reason to show for a second node that owns nothing yet. That node waits because
+    /// two owners would survive no more failures than one.
+    fn waiting_reason(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.only_owner_beside(node)?;
         Some(format!(
@@ -323,8 +335,8 @@ impl Membership {
         time::millis(self.cluster.started.elapsed())
     }
 
-    /// For what percent of the last seconds this node's timers ran late, and the longest delay in
-    /// milliseconds.
+    /// Returns the percentage of the last seconds in which this node's timers ran late, and the
+    /// longest delay in milliseconds.
     pub fn lateness(&self) -> (u64, u64) {
         self.lateness.lock().late()
     }
@@ -350,14 +362,13 @@ pub struct PastView {
 
 /// The stored form of a [`PastView`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turn {
+pub struct StatusChange {
     status: Status,
     reason: Reason,
-    /// Wall clock time.
     at: WallTime,
 }
 
-fn status_in_words(status: Status) -> &'static str {
+fn status_name(status: Status) -> &'static str {
     match status {
         Status::Up => "up",
         Status::Suspect => "suspect",
@@ -369,14 +380,15 @@ fn status_in_words(status: Status) -> &'static str {
 
 /// Translates an API `state` for display. In the API `leaving` means that the machine announced its
 /// stop, but people read it as leaving the cluster.
-pub fn state_for_people(state: &str) -> &str {
+pub fn state_for_display(state: &str) -> &str {
     match state {
         "leaving" | "gone" => "stopped",
         other => other,
     }
 }
 
-/// The peer's own report while it is up or suspect. Otherwise the report is stale.
+/// Returns the peer's own report while it is up or suspect. In any other status that report is
+/// stale.
 fn serving_of(seen: &PeerState) -> Serving {
     match seen.status {
         Status::Up | Status::Suspect => seen.news.as_ref().map_or(Serving::No, |news| news.serving),
@@ -385,7 +397,7 @@ fn serving_of(seen: &PeerState) -> Serving {
     }
 }
 
-fn serving_in_words(serving: Serving) -> &'static str {
+fn serving_name(serving: Serving) -> &'static str {
     match serving {
         Serving::Yes => "yes",
         Serving::Draining => "draining",
@@ -394,57 +406,69 @@ fn serving_in_words(serving: Serving) -> &'static str {
     }
 }
 
+/// The task that drives the failure detector and exchanges its gossip with the peers.
 struct Gossiper {
     membership: Arc<Membership>,
     peers: Peers,
     detector: Detector,
-    /// The news last gathered.
+    /// The news about this node that the detector last got.
     news: News,
     links: BTreeMap<NodeId, Link>,
-    chores: Option<tokio::task::JoinHandle<()>>,
+    reconciliation: Option<tokio::task::JoinHandle<()>>,
     stopping: bool,
 }
 
 impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
-        let mut moved = self.membership.control.watch_index();
-        let mut changes = self.peers.changes();
+        let mut index_changes = self.membership.control.watch_index();
+        let mut link_changes = self.peers.changes();
         let mut tick = Ticks::every(MEMBERS_TICK);
-        self.follow();
+        self.follow_members();
+
         loop {
-            self.send();
+            self.send_gossip();
             let timer = self
                 .detector
                 .poll_timeout()
                 .map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
+
             tokio::select! {
                 biased;
                 () = self.membership.stopping.begun(), if !self.stopping => {
                     self.stopping = true;
                     self.detector.leave(Goodbye::Restart, SteadyTime::now().as_millis());
                 }
-                Some((from, bytes)) = gossip.recv() => {
-                    let (stamp, bytes) = message::stamped(&bytes);
-                    self.membership.cluster.hear_stamp(stamp);
-                    if let Err(ignored) = self.detector.handle_message(from, bytes, SteadyTime::now().as_millis()) {
-                        tracing::debug!(%from, ?ignored, "gossip was not taken");
-                    }
-                    if let Some(durable_positions) = self.detector.news_of(from).and_then(|news| news.durable_positions) {
-                        self.membership.cluster.note_durable_positions(from, durable_positions);
-                    }
-                    self.report_higher_start(from);
-                }
+                Some((from, bytes)) = gossip.recv() => self.handle_gossip(from, &bytes),
                 () = tokio::time::sleep(timer) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
-                Ok(()) = moved.changed() => self.follow(),
-                Ok(()) = changes.changed() => self.look_at_links(),
-                lag = tick.tick() => self.every_tick(lag),
+                Ok(()) = index_changes.changed() => self.follow_members(),
+                Ok(()) = link_changes.changed() => self.update_links(),
+                lag = tick.tick() => self.handle_tick(lag),
                 () = self.membership.closing.begun(), if self.stopping => return,
             }
-            self.show();
+
+            self.publish();
         }
     }
 
-    /// Notifies a peer whose start number went back.
+    fn handle_gossip(&mut self, from: NodeId, bytes: &[u8]) {
+        let cluster = &self.membership.cluster;
+        let (stamp, bytes) = message::stamped(bytes);
+        cluster.hear_stamp(stamp);
+
+        let now_ms = SteadyTime::now().as_millis();
+        if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms) {
+            tracing::debug!(%from, ?ignored, "gossip was not taken");
+        }
+
+        if let Some(news) = self.detector.news_of(from)
+            && let Some(positions) = news.durable_positions
+        {
+            cluster.note_durable_positions(from, positions);
+        }
+        self.report_higher_start(from);
+    }
+
+    /// Notifies a peer whose start number is lower than that of one of its earlier runs.
     fn report_higher_start(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -464,9 +488,9 @@ impl Gossiper {
         }
     }
 
-    fn send(&mut self) {
+    fn send_gossip(&mut self) {
         while let Some(Effect::Send { to, bytes }) = self.detector.poll_effect() {
-            // Gossip repeats whatever is lost.
+            // A failed send is ignored, because gossip repeats whatever is lost.
             let _lost = self.peers.send(
                 to,
                 Lane::Gossip,
@@ -476,63 +500,67 @@ impl Gossiper {
     }
 
     /// Admits, dials and monitors the current members.
-    fn follow(&mut self) {
+    fn follow_members(&mut self) {
         let state = self.membership.control.view().state.clone();
         let me = self.membership.cluster.who.node;
-        let there: BTreeMap<NodeId, &Member> = state
+        let members: BTreeMap<NodeId, &Member> = state
             .members
             .iter()
             .filter(|(id, _)| **id != me && state.member(**id).is_some())
             .map(|(id, member)| (*id, member))
             .collect();
-        for (id, member) in &there {
+
+        for (id, member) in &members {
             self.peers.know(*id, member.addresses.clone());
             self.detector.know(*id, SteadyTime::now().as_millis());
         }
-        self.let_go();
-        self.look_at_links();
+
+        self.forget_gone_nodes();
+        self.update_links();
     }
 
     /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings
     /// newer state.
-    fn let_go(&mut self) {
+    fn forget_gone_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
-        for gone in self
-            .peers
-            .known()
-            .into_iter()
-            .filter(|id| state.is_gone(*id))
-        {
+        for gone in self.peers.known() {
+            if !state.is_gone(gone) {
+                continue;
+            }
+
             self.detector.forget(gone, SteadyTime::now().as_millis());
-            // While it votes, it may be the node that delivers the new set of voters.
-            if !self.membership.control.group.votes(gone) {
+            // The connection stays while the node votes, because it may be the one that delivers
+            // the new set of voters.
+            if !self.membership.control.group.is_voter(gone) {
                 self.peers.forget(gone);
-                // It may have vouched for one.
-                self.peers.forget_unnamed();
+                // The removed node may have vouched for a node that is not yet known as a member.
+                self.peers.forget_non_members();
             }
         }
     }
 
-    fn look_at_links(&mut self) {
+    fn update_links(&mut self) {
         for link in self.peers.links() {
-            let now = self.membership.reach.note(&link);
-            if self.links.insert(link.node, now) != Some(now) {
+            let state = self.membership.reach.note(&link);
+            if self.links.insert(link.node, state) != Some(state) {
                 self.detector
-                    .link(link.node, now, SteadyTime::now().as_millis());
+                    .link(link.node, state, SteadyTime::now().as_millis());
             }
         }
     }
 
-    fn every_tick(&mut self, lag: Duration) {
-        // A change of voters does not trigger `follow`.
-        self.let_go();
-        self.peers.left(self.membership.left());
+    fn handle_tick(&mut self, lag: Duration) {
+        // A change of voters does not trigger `follow_members`, so each tick checks for it.
+        self.forget_gone_nodes();
+        self.peers.left(self.membership.former_addresses());
+
         self.detector
             .health(time::millis(lag), SteadyTime::now().as_millis());
         self.membership
             .lateness
             .lock()
             .look(time::millis(MEMBERS_TICK), time::millis(lag));
+
         let view = self.membership.control.view();
         let figures = self.membership.cluster.own_load();
         let news = News {
@@ -551,16 +579,17 @@ impl Gossiper {
                     .level()
                     .max(Level::of(view.state.agreed_release())),
             ),
-            // Recompute this digest, because it changes faster than the rest and peers compare it
-            // with their own.
+            // The digest of the members is recomputed, because it changes faster than the rest and
+            // peers compare it with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),
                 ..digests
             }),
         };
+
         if news != self.news {
-            // Send a fresh time: peers extrapolate the clock from the message's arrival, and the
-            // figures may be seconds old.
+            // The news gets a fresh time, because peers extrapolate the clock from the message's
+            // arrival and the figures may be seconds old.
             self.detector.tell(
                 News {
                     wall_ms: WallTime::now().as_millis(),
@@ -570,22 +599,24 @@ impl Gossiper {
             );
             self.news = news;
         }
-        self.do_chores();
+
+        self.reconcile_voters();
     }
 
     /// Reconciles the voters in a separate task, because that is slow.
-    fn do_chores(&mut self) {
+    fn reconcile_voters(&mut self) {
         if self.stopping
             || spare::skips_voter_changes()
             || self
-                .chores
+                .reconciliation
                 .as_ref()
-                .is_some_and(|chores| !chores.is_finished())
+                .is_some_and(|reconciliation| !reconciliation.is_finished())
         {
             return;
         }
+
         let membership = self.membership.clone();
-        self.chores = Some(worker::spawn("members, now and then", async move {
+        self.reconciliation = Some(worker::spawn("members, now and then", async move {
             let state = membership.control.state();
             let candidate = |member: &Member| Candidate {
                 zone: member.zone.clone(),
@@ -598,6 +629,7 @@ impl Gossiper {
             let members = members
                 .map(|(id, member)| (*id, candidate(member)))
                 .collect();
+
             if let Err(reason) = membership
                 .control
                 .group
@@ -610,33 +642,34 @@ impl Gossiper {
     }
 
     /// Publishes the detector's view.
-    fn show(&mut self) {
+    fn publish(&mut self) {
         let peer_status: PeerStatuses = self
             .detector
             .view()
             .map(|(node, seen)| (node, seen.clone()))
             .collect();
-        self.remember(&peer_status);
+        self.record_status_changes(&peer_status);
         self.membership.cluster.publish_peer_status(peer_status);
     }
 
-    /// Records status changes.
-    fn remember(&self, peer_status: &PeerStatuses) {
-        let shown = self.membership.cluster.peer_status();
-        let mut past = self.membership.past.lock();
-        past.retain(|node, _| peer_status.contains_key(node));
+    fn record_status_changes(&self, peer_status: &PeerStatuses) {
+        let published = self.membership.cluster.peer_status();
+        let mut status_history = self.membership.status_history.lock();
+        status_history.retain(|node, _| peer_status.contains_key(node));
+
         for (node, seen) in peer_status {
-            if shown
+            if published
                 .get(node)
                 .is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason))
             {
                 continue;
             }
-            let turns = past.entry(*node).or_default();
-            if turns.len() >= TURNS_KEPT {
-                turns.pop_front();
+
+            let changes = status_history.entry(*node).or_default();
+            if changes.len() >= STATUS_CHANGES_MAX {
+                changes.pop_front();
             }
-            turns.push_back(Turn {
+            changes.push_back(StatusChange {
                 status: seen.status,
                 reason: seen.reason,
                 at: WallTime::now(),

@@ -21,39 +21,40 @@ use ringfort_runtime::cluster::{Cluster, view};
 
 /// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more
 /// often.
-const TWIN_ALARM: Duration = Duration::from_secs(120);
+const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
+
 pub type GossipMessage = (NodeId, Vec<u8>);
 
 impl Membership {
     /// Records a duplicate node. Returns false if it is already known.
-    pub fn note_twin(&self, twin: DuplicateNode) -> bool {
-        let node = match &twin {
+    pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
+        let node = match &duplicate {
             DuplicateNode::Refused { node, .. } => *node,
             DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.cluster.who.node,
         };
+
         let mut twins = self.twins.lock();
-        let before = twins.insert(node, (time::mono(), twin));
-        before.is_none_or(|(seen, _)| seen.elapsed() > TWIN_ALARM)
+        let previous = twins.insert(node, (time::mono(), duplicate));
+        previous.is_none_or(|(seen, _)| seen.elapsed() > DUPLICATE_ALARM_DURATION)
     }
 
-    /// The duplicate nodes seen within `TWIN_ALARM`.
+    /// Returns the duplicate nodes that were seen within `DUPLICATE_ALARM_DURATION`.
     pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
-        let twins = self.twins.lock();
-        let lately = twins
+        self.twins
+            .lock()
             .iter()
-            .filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
-        lately
-            .map(|(node, (_, twin))| (*node, twin.clone()))
+            .filter(|(_, (seen, _))| seen.elapsed() <= DUPLICATE_ALARM_DURATION)
+            .map(|(node, (_, duplicate))| (*node, duplicate.clone()))
             .collect()
     }
 }
 
 /// Adapts the peer transport for the node and the control group.
 pub struct Lanes {
-    /// `None` if this node does not listen for peers.
+    /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Learns from each answer of the control group how far the sender's journals are durable. Set
-    /// once the node is open.
+    /// Receives the durable journal positions that come with each response in the control group. It
+    /// is set once the node is open.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
@@ -72,18 +73,20 @@ impl Wire for Lanes {
         to: NodeId,
         lane: view::Lane,
         body: &[u8],
-        within: Duration,
+        timeout: Duration,
     ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
         let Some(peers) = &self.peers else {
             return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
         };
+
         let lane = match lane {
             view::Lane::Requests => wire::Lane::Requests,
             view::Lane::Bulk => wire::Lane::Bulk,
         };
-        let answer = peers.call(to, lane, body, within);
+
+        let response = peers.call(to, lane, body, timeout);
         Box::pin(async move {
-            answer.await.map_err(|error| match error {
+            response.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => NotAnswered::NotSent,
                 CallError::Lost | CallError::TimedOut | CallError::Failed => NotAnswered::Silent,
             })
@@ -92,7 +95,8 @@ impl Wire for Lanes {
 
     fn say(&self, to: NodeId, body: Vec<u8>) {
         if let Some(peers) = &self.peers {
-            // A node that waits for the message asks again.
+            // A failed send is ignored, because a node that waits for the message repeats its
+            // request.
             let _lost = peers.send(to, wire::Lane::Requests, &body);
         }
     }
@@ -128,7 +132,7 @@ impl Wire for Lanes {
     }
 
     fn heard_ago(&self, from: NodeId) -> Option<Duration> {
-        self.peers.as_ref()?.heard_ago(from)
+        self.peers.as_ref()?.since_last_received(from)
     }
 
     fn is_down(&self, to: NodeId) -> bool {
@@ -149,21 +153,25 @@ impl Wire for Lanes {
 }
 
 impl RaftLane for Lanes {
-    fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_> {
+    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> Call<'_> {
         let Some(peers) = &self.peers else {
             return Box::pin(std::future::ready(Err(LaneError::NotSent)));
         };
-        let answer = peers.call(to, wire::Lane::Control, &body, within);
+
+        let response = peers.call(to, wire::Lane::Control, &body, timeout);
         Box::pin(async move {
-            let answer = answer.await.map_err(|error| match error {
+            let response = response.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
                 CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
             })?;
+
             let Vouched {
                 durable_positions,
                 body,
-            } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
-            if let Some((cluster, durable_positions)) = self.cluster.get().zip(durable_positions) {
+            } = Vouched::decode(&response).map_err(|_unreadable| LaneError::NoAnswer)?;
+            if let Some(cluster) = self.cluster.get()
+                && let Some(durable_positions) = durable_positions
+            {
                 cluster.note_durable_positions(to, durable_positions);
             }
             Ok(body.0.to_vec())
@@ -172,8 +180,8 @@ impl RaftLane for Lanes {
 }
 
 /// The peer transport and its incoming gossip, for [`Membership::run`].
-pub struct Way {
-    /// `None` if this node does not listen for peers.
+pub struct GossipTransport {
+    /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
     pub gossip: mpsc::Receiver<GossipMessage>,
 }

@@ -24,10 +24,11 @@ use ringfort_runtime::error::{NodeError, Retirement};
 
 /// How long a node must be down before it can be replaced without confirmation. A restart takes
 /// less.
-const REPLACED_AFTER: Duration = Duration::from_secs(600);
+const REPLACEABLE_AFTER: Duration = Duration::from_secs(600);
 
-/// Attempts at a departure that races with another. Few are needed, because operators are few.
-const DEPARTURE_TRIES: usize = 5;
+/// The most attempts at a departure that races with another. Such races are rare, because only
+/// operators order departures.
+const DEPARTURE_ATTEMPTS_MAX: usize = 5;
 /// How long this node waits to apply the competing departure.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -36,25 +37,27 @@ const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct PlansView {
     /// How plans for joins, leaves and removals are committed: `auto` or `manual`.
     pub commit: LayoutCommit,
-    /// Removed nodes that are still in a list. A commit may accept the loss of their data.
+    /// Removed nodes that are still in an owner list. A commit may accept the loss of their data.
     pub removed: Vec<NodeId>,
-    /// The plan that waits for an operator.
+    /// The staged plan that waits for an operator's commit; null if there is none.
     pub plan: Option<PlanView>,
 }
 
 /// A staged plan and its effects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
-    /// The number that a commit must name.
+    /// The plan's number, which a commit must name.
     pub version: u64,
     pub nodes: Vec<PlannedNode>,
-    /// The least that has to be copied.
+    /// The partitions that have to be copied at least, each with the node that receives it.
     pub moves: Vec<Move>,
-    /// An estimate from the size that each node reports; null if one has not reported.
+    /// The bytes to copy, estimated from the size that each node reports; null if a node has not
+    /// reported.
     pub bytes: Option<u64>,
-    /// A lower bound, from the highest rate at which a node pulls.
+    /// The shortest time that the copying can take, given the highest rate at which a node pulls.
     pub seconds: Option<u64>,
-    /// The failures survived before, during and after the plan.
+    /// The failures that the cluster survives before the plan. `during` and `after` have the same
+    /// for the time of the plan and after it.
     pub before: Margins,
     pub during: Margins,
     pub after: Margins,
@@ -77,7 +80,8 @@ pub struct Move {
     pub to: NodeId,
 }
 
-/// How many may fail with every read and write still answered; null if some fail already.
+/// How many machines or zones may fail while all reads and writes still succeed; null if some
+/// requests fail already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Margins {
     pub machines: Option<usize>,
@@ -98,9 +102,9 @@ impl From<Survives> for Margins {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Removal {
-    /// Proceeds even if acked writes may be lost.
+    /// Removes the node even if acknowledged writes may be lost.
     pub accept_loss: bool,
-    /// The node will never return, although it was up recently.
+    /// Confirms that the node will never return, although it was up recently.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
 }
@@ -121,7 +125,8 @@ pub struct MemberChange {
 }
 
 impl Ring {
-    /// The outcome of a hypothetical change of machines. `None` if no owner would remain.
+    /// Returns the outcome of a hypothetical change of machines, or `None` if no owner would
+    /// remain.
     pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
         let state = self.control.state();
         what_if::attempt(
@@ -132,20 +137,20 @@ impl Ring {
         )
     }
 
-    /// The nodes in the layout, with name, zone and weight.
+    /// Returns the nodes in the layout, with name, zone and weight.
     pub fn owners_with_shares(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
         let name = |node: &NodeId| {
             state
                 .members
                 .get(node)
-                .map_or_else(|| node.to_string(), |it| it.name.clone())
+                .map_or_else(|| node.to_string(), |member| member.name.clone())
         };
         state
             .layout
             .nodes
             .iter()
-            .map(|(node, seen)| (*node, name(node), seen.clone()))
+            .map(|(node, candidate)| (*node, name(node), candidate.clone()))
             .collect()
     }
 
@@ -161,6 +166,7 @@ impl Ring {
     fn staged(&self, state: &State) -> Option<PlanView> {
         let staged = state.staged.as_ref()?;
         let preview = state.preview(&self.cluster.live())?;
+
         let name = |id: NodeId| {
             state
                 .members
@@ -181,18 +187,23 @@ impl Ring {
             .into_iter()
             .map(|(partition, to)| Move { partition, to })
             .collect();
-        let each = self.partition_bytes(state);
-        let times = |count: usize| each.map(|each| each.saturating_mul(count as u64));
-        let most = moves
+
+        // The node that receives the most partitions determines the duration.
+        let partition_bytes = self.partition_bytes(state);
+        let bytes_of =
+            |count: usize| partition_bytes.map(|bytes| bytes.saturating_mul(count as u64));
+        let moves_to = |node| moves.iter().filter(|other| other.to == node).count();
+        let moves_per_node_max = moves
             .iter()
-            .map(|to| moves.iter().filter(|one| one.to == to.to).count())
+            .map(|planned| moves_to(planned.to))
             .max()
             .unwrap_or(0);
+
         Some(PlanView {
             version: staged.version,
             nodes: nodes.collect(),
-            bytes: times(moves.len()),
-            seconds: times(most)
+            bytes: bytes_of(moves.len()),
+            seconds: bytes_of(moves_per_node_max)
                 .map(|bytes| bytes.div_ceil(HANDOFF_BYTES_PER_SECOND * HANDOFFS_AT_ONCE as u64)),
             moves,
             before: preview.before.into(),
@@ -201,20 +212,20 @@ impl Ring {
         })
     }
 
-    /// The average bytes of one replica of one partition. `None` if an owner has not reported its
-    /// size.
+    /// Returns the average bytes of one replica of one partition, or `None` if an owner has not
+    /// reported its size.
     fn partition_bytes(&self, state: &State) -> Option<u64> {
         let mut bytes = 0_u64;
         let mut replicas = 0_u64;
         for node in state.layout.nodes.keys() {
-            let holds = state
+            let synced_partitions = state
                 .layout
                 .assignments()
                 .filter(|(_, assignment)| assignment.read_from().is_synced(*node))
                 .count() as u64;
-            if holds > 0 {
+            if synced_partitions > 0 {
                 bytes = bytes.saturating_add(self.cluster.load_of(*node)?.disk.stored);
-                replicas += holds;
+                replicas += synced_partitions;
             }
         }
         bytes.checked_div(replicas)
@@ -244,22 +255,20 @@ impl Ring {
         version: u64,
         accept_loss: BTreeSet<NodeId>,
     ) -> Result<u64, NodeError> {
+        let change = Change::CommitPlan {
+            version,
+            accept_loss,
+        };
         self.control
-            .submit(
-                caller,
-                Command::Cluster(Change::CommitPlan {
-                    version,
-                    accept_loss,
-                }),
-            )
+            .submit(caller, Command::Cluster(change))
             .await?;
         Ok(self.control.state().layout.version)
     }
 
     /// Has a running node hand off its partitions and leave. Refuses if too few live voters would
     /// remain.
-    pub async fn leave(&self, caller: &Caller, which: &str) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(which)?;
+    pub async fn leave(&self, caller: &Caller, node_name: &str) -> Result<MemberChange, NodeError> {
+        let node = self.control.node_named(node_name)?;
         self.depart(caller, node, Part::Leave { node }).await
     }
 
@@ -268,10 +277,10 @@ impl Ring {
     pub async fn remove(
         &self,
         caller: &Caller,
-        which: &str,
+        node_name: &str,
         removal: Removal,
     ) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(which)?;
+        let node = self.control.node_named(node_name)?;
         let Removal {
             accept_loss,
             gone_for_good,
@@ -284,30 +293,31 @@ impl Ring {
                 return Err(NodeError::Control(Refused::WouldLose { node, partitions }));
             }
         }
+
         self.depart(caller, node, Part::Remove { node, accept_loss })
             .await
     }
 
-    /// Why a node may still return, in this node's view. `None` if it has been down for long.
+    /// Returns why a node may still return, in this node's view, or `None` if it has been down for
+    /// long.
     pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
         if node == self.cluster.who.node {
             return Some(MayReturn::IsUp);
         }
-        let not_looked = Some(MayReturn::TooEarly { watched_ms: 0 });
-        self.cluster
-            .peer_status()
-            .get(&node)
-            .map_or(not_looked, |seen| {
-                seen.may_return(SteadyTime::now().as_millis())
-            })
+
+        match self.cluster.peer_status().get(&node) {
+            Some(seen) => seen.may_return(SteadyTime::now().as_millis()),
+            None => Some(MayReturn::TooEarly { watched_ms: 0 }),
+        }
     }
 
-    /// Removal is permanent, so it must not hit a machine that is only restarting.
+    /// Refuses a node that may return. Removal is permanent, so it must not hit a machine that is
+    /// only restarting.
     async fn check_gone(&self, node: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(node) {
             None => Ok(()),
-            // It would not learn of its removal and would keep serving its partitions. A running
-            // node should leave instead.
+            // A running node would not learn of its removal and would keep serving its partitions.
+            // It should leave instead.
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
@@ -319,7 +329,7 @@ impl Ring {
         }
     }
 
-    /// What a command calls this node: its name, or its number once it is no member.
+    /// Returns the name by which commands refer to a node, or its number once it is no member.
     fn name_of(&self, node: NodeId) -> String {
         self.control
             .state()
@@ -328,8 +338,8 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the newest line in its black boxes is old. This works even if this node has only
-    /// just started.
+    /// Whether the newest line in the node's black boxes is older than `GONE_AFTER`. This works
+    /// even if this node has only just started.
     async fn is_long_silent(&self, node: NodeId) -> bool {
         let newest = (self.last_logged)(node).await;
         // RFC 3339 strings of the same zone and length sort by time.
@@ -359,46 +369,44 @@ impl Ring {
     pub async fn replace(
         &self,
         caller: &Caller,
-        which: &str,
+        node_name: &str,
         new: NodeId,
         gone_for_good: bool,
     ) -> Result<MemberChange, NodeError> {
-        let old = self.control.node_named(which)?;
+        let old = self.control.node_named(node_name)?;
         self.check_replaceable(old, gone_for_good)?;
         self.depart(caller, old, Part::Replace { old, new }).await
     }
 
-    /// Checks the voters in this node's view, and again if another departure was ordered meanwhile.
-    /// Two departures may each leave enough voters, but too few together.
+    /// Submits a departure after checking the voters in this node's view. The check is repeated if
+    /// another departure was ordered meanwhile, because two departures may each leave enough
+    /// voters, but too few together.
     async fn depart(
         &self,
         caller: &Caller,
         node: NodeId,
         part: Part,
     ) -> Result<MemberChange, NodeError> {
-        for _try in 0..DEPARTURE_TRIES {
+        for _attempt in 0..DEPARTURE_ATTEMPTS_MAX {
             let seen = Some(self.control.state().partings);
             self.check_voters(node)?;
             let index = self.control.view().index;
-            match self
-                .control
-                .submit(
-                    caller,
-                    Command::Cluster(Change::Parting {
-                        part: part.clone(),
-                        seen,
-                    }),
-                )
-                .await
-            {
+
+            let change = Change::Parting {
+                part: part.clone(),
+                seen,
+            };
+            match self.control.submit(caller, Command::Cluster(change)).await {
+                Ok(_) => return self.member_change(node),
                 Err(NodeError::Control(Refused::Outrun)) => {
-                    let until = SteadyTime::now() + DEPARTURE_TIMEOUT;
-                    let _judged_by_what_is_here = self
+                    // After a timeout, the next attempt checks the state that this node has.
+                    let deadline = SteadyTime::now() + DEPARTURE_TIMEOUT;
+                    let _may_time_out = self
                         .control
-                        .wait_for_index(index.saturating_add(1), until)
+                        .wait_for_index(index.saturating_add(1), deadline)
                         .await;
                 }
-                ended => return ended.and_then(|_applied| self.part_of(node)),
+                Err(error) => return Err(error),
             }
         }
         Err(NodeError::Control(Refused::Outrun))
@@ -409,21 +417,22 @@ impl Ring {
     pub async fn divert(
         &self,
         caller: &Caller,
-        which: &str,
+        node_name: &str,
         drain: Option<(String, Option<Duration>)>,
     ) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(which)?;
-        let until = |lasts: Duration| (WallTime::now() + lasts).as_millis();
-        let drain = drain.map(|(reason, lasts)| Drain {
+        let node = self.control.node_named(node_name)?;
+        let until = |duration: Duration| (WallTime::now() + duration).as_millis();
+        let drain = drain.map(|(reason, duration)| Drain {
             reason,
-            until_ms: lasts.map(until),
+            until_ms: duration.map(until),
         });
+
         let is_drain = drain.is_some();
         self.control
             .submit(caller, Command::Cluster(Change::Drain { node, drain }))
             .await?;
 
-        let mut change = self.part_of(node)?;
+        let mut change = self.member_change(node)?;
         if is_drain && !self.cluster.live().contains(&node) {
             change.warnings.push(format!(
                 "machine `{}` is down, and comes back drained",
@@ -454,13 +463,14 @@ impl Ring {
             .map_err(NodeError::FewVoters)
     }
 
-    fn part_of(&self, node: NodeId) -> Result<MemberChange, NodeError> {
+    fn member_change(&self, node: NodeId) -> Result<MemberChange, NodeError> {
         let state = self.control.state();
-        let gone = || NodeError::NotFound {
+        let not_found = || NodeError::NotFound {
             what: "node",
             name: node.to_string(),
         };
-        let member = state.members.get(&node).ok_or_else(gone)?;
+        let member = state.members.get(&node).ok_or_else(not_found)?;
+
         Ok(MemberChange {
             id: node,
             name: member.name.clone(),
@@ -476,12 +486,12 @@ impl Ring {
 pub fn is_expected(why: MayReturn) -> bool {
     match why {
         MayReturn::Restarts => true,
-        MayReturn::WasThere { ago_ms } => ago_ms < time::millis(REPLACED_AFTER),
+        MayReturn::WasThere { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
         MayReturn::IsUp | MayReturn::TooEarly { .. } => false,
     }
 }
 
-/// Removed nodes that are still in a list and whose loss has not been accepted.
+/// Returns the removed nodes that are still in an owner list and whose loss has not been accepted.
 fn removed(state: &State) -> Vec<NodeId> {
     let listed: BTreeSet<NodeId> = state
         .layout
@@ -490,18 +500,18 @@ fn removed(state: &State) -> Vec<NodeId> {
         .flat_map(|list| &list.owners)
         .copied()
         .collect();
-    let gone = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
-    listed.into_iter().filter(gone).collect()
+    let is_unresolved = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
+    listed.into_iter().filter(is_unresolved).collect()
 }
 
-/// The number of partitions that a lost owner cannot refill without this node. The control state
-/// cannot check that itself, because all releases must apply a removal alike.
+/// Counts the partitions that a lost owner cannot refill without `node`. The control state cannot
+/// check that itself, because all releases must apply a removal alike.
 fn refills_that_need(state: &State, node: NodeId) -> usize {
     let numbers = state.numbers();
     let stays = |owner| owner != node && state.member(owner).is_some();
     let is_lost = |owner| state.layout.is_lost(owner);
 
-    let needs_it = |assignment: &Assignment| {
+    let needs_node = |assignment: &Assignment| {
         let owners = &assignment.now.owners;
         let mut lost = owners
             .iter()
@@ -514,9 +524,10 @@ fn refills_that_need(state: &State, node: NodeId) -> usize {
                     .is_some()
             })
     };
+
     state
         .layout
         .assignments()
-        .filter(|(_, assignment)| needs_it(assignment))
+        .filter(|(_, assignment)| needs_node(assignment))
         .count()
 }

@@ -25,20 +25,22 @@ pub struct DeviceNode {
     pub zone: String,
     /// Whether the node is in the device's zone.
     pub near: bool,
-    /// Its reported load in percent, rounded down to a multiple of 25.
+    /// The node's reported load in percent, rounded down to a multiple of 25.
     pub load: u8,
 }
 
 impl Membership {
-    /// The serving nodes, in the order in which this device should try them. `zone` defaults to
-    /// this node's.
+    /// Returns the serving nodes, in the order in which this device should try them. `zone`
+    /// defaults to this node's.
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
-        let mine = state.member(me).map_or(&[][..], |member| &member.addresses);
-        let serves = |node: NodeId, member: &Member| {
-            if node != me && !is_reached(member.url.as_deref()?, &member.addresses, mine) {
+        let own_addresses = state.member(me).map_or(&[][..], |member| &member.addresses);
+
+        let to_candidate = |node: NodeId, member: &Member| {
+            if node != me && !is_reachable(member.url.as_deref()?, &member.addresses, own_addresses)
+            {
                 return None;
             }
             let load = if node == me {
@@ -48,49 +50,40 @@ impl Membership {
             };
             candidate(node, member, load)
         };
-        let mut candidates: Vec<_> = there(&state)
-            .filter_map(|(node, member)| serves(node, member))
+        let mut candidates: Vec<_> = staying_members(&state)
+            .filter_map(|(node, member)| to_candidate(node, member))
             .collect();
-        let here = || {
-            state
-                .member(me)
-                .map_or_else(String::new, |member| member.zone.clone())
+
+        let zone = match (zone, state.member(me)) {
+            (Some(zone), _) => zone.to_owned(),
+            (None, Some(member)) => member.zone.clone(),
+            (None, None) => String::new(),
         };
-        let zone = zone.map_or_else(here, str::to_owned);
-        redirect::order(
-            &mut candidates,
-            &zone,
-            device
-                .map_or_else(String::new, |ip| ip.to_string())
-                .as_bytes(),
-        );
-        let shown = |Candidate {
-                         node,
-                         url,
-                         zone: stands,
-                         load,
-                     }: Candidate| {
-            let near = stands == zone;
-            // Round to the steps used for ordering, or the list would change every few seconds.
-            DeviceNode {
-                id: node,
-                url,
-                zone: stands,
-                near,
-                load: load / LOAD_STEP * LOAD_STEP,
-            }
+        let device = device.map_or_else(String::new, |ip| ip.to_string());
+        redirect::order(&mut candidates, &zone, device.as_bytes());
+
+        let to_view = |candidate: Candidate| DeviceNode {
+            id: candidate.node,
+            url: candidate.url,
+            near: candidate.zone == zone,
+            zone: candidate.zone,
+            // The load is rounded to the steps used for ordering, or the list would change every
+            // few seconds.
+            load: candidate.load / LOAD_STEP * LOAD_STEP,
         };
-        candidates.into_iter().map(shown).collect()
+        candidates.into_iter().map(to_view).collect()
     }
 
-    /// `None` if this node does not serve.
+    /// Returns this node's load, or `None` if it does not serve devices.
     fn own_load(&self) -> Option<u8> {
-        (!self.cluster.sends_away() && self.cluster.is_serving())
-            .then(|| self.cluster.own_load().load)
+        if self.cluster.sends_away() || !self.cluster.is_serving() {
+            return None;
+        }
+        Some(self.cluster.own_load().load)
     }
 }
 
-fn there(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
+fn staying_members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
     let stays = |(_, member): &(&NodeId, &Member)| {
         matches!(member.state, MemberState::Joining | MemberState::Member)
     };
@@ -103,8 +96,8 @@ fn there(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
 
 /// Whether this node's devices can reach another node at `url`. A loopback URL works only if both
 /// nodes are on one machine, which a common peer host indicates.
-fn is_reached(url: &str, addresses: &[String], mine: &[String]) -> bool {
-    !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(mine))
+fn is_reachable(url: &str, addresses: &[String], own_addresses: &[String]) -> bool {
+    !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(own_addresses))
 }
 
 fn hosts(addresses: &[String]) -> BTreeSet<&str> {
@@ -114,15 +107,20 @@ fn hosts(addresses: &[String]) -> BTreeSet<&str> {
         .collect()
 }
 
-/// The peer's reported load, if it is up and serving.
+/// Returns the peer's reported load, if it is up and serving.
 fn load_of(seen: &PeerState) -> Option<u8> {
-    let news = seen.news.as_ref().filter(|_| seen.status == Status::Up)?;
-    (news.serving == Serving::Yes).then_some(news.load)
+    let news = seen.news.as_ref()?;
+    (seen.status == Status::Up && news.serving == Serving::Yes).then_some(news.load)
 }
 
-/// Takes the drain from the control state, which has it before the node's gossip does.
+/// Returns `None` for a member that is drained or has no URL. The drain is taken from the control
+/// state, which has it before the node's gossip does.
 fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
-    let url = member.url.clone().filter(|_| drain_of(member).is_none())?;
+    let url = member.url.clone()?;
+    if drain_of(member).is_some() {
+        return None;
+    }
+
     Some(Candidate {
         node,
         url,
@@ -133,25 +131,25 @@ fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
 
 #[cfg(test)]
 mod tests {
-    use super::is_reached;
+    use super::is_reachable;
 
     #[test]
     fn nobody_is_sent_to_the_loopback_of_another_machine() {
         let at = |address: &str| vec![address.to_owned()];
         let here = at("10.0.0.1:7400");
         let there = at("10.0.0.2:7400");
-        assert!(!is_reached("http://127.0.0.1:7480", &there, &here));
-        assert!(!is_reached("https://[::1]:7480", &there, &here));
-        assert!(!is_reached("http://127.0.0.1:7480", &there, &[]));
-        assert!(is_reached("https://10.0.0.2:7480", &there, &here));
-        assert!(is_reached("https://b.example:7480", &there, &here));
+        assert!(!is_reachable("http://127.0.0.1:7480", &there, &here));
+        assert!(!is_reachable("https://[::1]:7480", &there, &here));
+        assert!(!is_reachable("http://127.0.0.1:7480", &there, &[]));
+        assert!(is_reachable("https://10.0.0.2:7480", &there, &here));
+        assert!(is_reachable("https://b.example:7480", &there, &here));
         // Several nodes on one machine, as `dev` starts them.
-        assert!(is_reached(
+        assert!(is_reachable(
             "http://127.0.0.1:7481",
             &at("127.0.0.1:7490"),
             &at("127.0.0.1:7489")
         ));
-        assert!(is_reached(
+        assert!(is_reachable(
             "http://127.0.0.1:7481",
             &at("[fd00::1]:7401"),
             &at("[fd00::1]:7400")

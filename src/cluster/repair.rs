@@ -15,8 +15,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::handoff::Handoff;
-use crate::repair::compare::Comparing;
-use crate::repair::nodes::Digested;
+use crate::repair::compare::Comparison;
+use crate::repair::nodes::ControlDigests;
 use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
@@ -49,11 +49,11 @@ pub mod scrub;
 mod tombstones;
 pub mod view;
 
-/// A difference that outlasts its repair may lie in a summary, so after this time the scrub checks
-/// the partition.
+/// The scrub checks a partition that has differed for this long, because a difference that outlasts
+/// its repair may be an error in a summary.
 const SCRUB_AFTER_MS: u64 = 2 * 60_000;
 
-/// Finds the tombstones of a partition that a second site has yet to get. Blocks.
+/// Finds the tombstones of a partition that a second site has not received yet. Blocks.
 pub type FindUnsent = Box<dyn Fn(PartitionId) -> Unsent + Send + Sync>;
 
 /// Totals since the start.
@@ -62,9 +62,9 @@ pub struct Counts {
     /// Comparisons of a partition's root with another owner's.
     pub compared: AtomicU64,
     pub differing: AtomicU64,
-    /// Keys that another owner's copy changed here.
+    /// Keys that a merge of another owner's copy changed on this node.
     pub brought: AtomicU64,
-    /// Keys that another owner merged from here.
+    /// Keys that another owner merged from this node.
     pub sent: AtomicU64,
     /// Bytes of objects moved in both directions.
     pub bytes: AtomicU64,
@@ -73,8 +73,8 @@ pub struct Counts {
     pub purged: AtomicU64,
 }
 
-fn count(counter: &AtomicU64, more: usize) {
-    counter.fetch_add(more as u64, Ordering::Relaxed);
+fn count(counter: &AtomicU64, amount: usize) {
+    counter.fetch_add(amount as u64, Ordering::Relaxed);
 }
 
 /// Compares this node's partitions with their other owners, repairs differences and purges
@@ -90,12 +90,13 @@ pub struct Repair {
     handoff: Arc<Handoff>,
     pub scrubber: Arc<Scrubber>,
     ledger: Mutex<Ledger>,
-    /// For each live peer that shares partitions, since when no round has brought a root of it.
+    /// For each live peer that shares partitions, the time since which no round has received a root
+    /// from it.
     uncompared_since: Mutex<BTreeMap<NodeId, SteadyTime>>,
     /// The time of the next round, on the steady clock.
     next_round_ms: AtomicU64,
     /// Cached digests of the control state.
-    digested: Mutex<Option<Digested>>,
+    control_digests: Mutex<Option<ControlDigests>>,
     pub counts: Counts,
     unsent: FindUnsent,
 }
@@ -115,14 +116,14 @@ impl Repair {
             ledger: Mutex::default(),
             uncompared_since: Mutex::default(),
             next_round_ms: AtomicU64::default(),
-            digested: Mutex::default(),
+            control_digests: Mutex::default(),
             counts: Counts::default(),
             unsent,
         }
     }
 
-    /// Tests whether `other` also owns a bucket in this partition. `None` if this node may not be a
-    /// source of the partition.
+    /// Returns a test for whether `other` also owns a bucket in this partition, or `None` if this
+    /// node may not be a source of the partition.
     fn shares(
         &self,
         view: &View,
@@ -140,7 +141,8 @@ impl Repair {
             .then_some(is_shared)
     }
 
-    /// The root over the shared buckets. `None` also while the partition has no summary.
+    /// Returns the Merkle root over the buckets shared with `other`. Returns `None` if this node
+    /// may not be a source of the partition, or has no summary of it.
     fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
         let is_shared = self.shares(view, other, partition)?;
         let sum = self
@@ -154,8 +156,8 @@ impl Repair {
     }
 
     /// Waits until the summaries include all durable writes, so that two owners differ only by
-    /// writes in flight. `None` if the index is behind. A longer wait would make this node look
-    /// silent to a peer.
+    /// writes in flight. Returns `None` if the index stays behind. A longer wait would make this
+    /// node seem silent to a peer.
     async fn catch_up(&self) -> Option<()> {
         let durable = self.store.journal().durable();
         if self.store.progress().applied() >= durable {
@@ -174,14 +176,14 @@ impl Repair {
             .ok()
     }
 
+    /// Sets the peers in `uncompared_since` to the live ones among these. A peer that is already
+    /// listed keeps its time.
     fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
         let live = self.cluster.live();
         let mut since = self.uncompared_since.lock();
         let with_time = |peer| {
-            (
-                peer,
-                since.get(&peer).copied().unwrap_or_else(SteadyTime::now),
-            )
+            let time = since.get(&peer).copied().unwrap_or_else(SteadyTime::now);
+            (peer, time)
         };
         *since = peers
             .filter(|peer| live.contains(peer))
@@ -191,20 +193,21 @@ impl Repair {
 
     /// Compares partitions with their other owners until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut rounds = Rounds {
-            under_way: Vec::new(),
+        let mut rounds = RepairRounds {
+            comparisons: Vec::new(),
             scrubbed: BTreeSet::new(),
-            turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
+            permits: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
         };
+
         loop {
-            self.next_round_ms.store(
-                (SteadyTime::now() + ROOTS_EVERY).as_millis(),
-                Ordering::Relaxed,
-            );
+            let next_round = SteadyTime::now() + ROOTS_EVERY;
+            self.next_round_ms
+                .store(next_round.as_millis(), Ordering::Relaxed);
             tokio::select! {
                 () = self.stopping.begun() => return,
                 () = tokio::time::sleep(ROOTS_EVERY) => {}
             }
+
             if self.cluster.is_serving() && self.store.overlay_bytes() < REPAIR_OVERLAY_BYTES {
                 rounds.round(&self).await;
             }
@@ -212,37 +215,44 @@ impl Repair {
     }
 }
 
-struct Rounds {
-    under_way: Vec<JoinHandle<()>>,
-    turns: Arc<Semaphore>,
+/// The state of the comparison task between its rounds.
+struct RepairRounds {
+    comparisons: Vec<JoinHandle<()>>,
+    permits: Arc<Semaphore>,
     /// The differing partitions that were handed to the scrub.
     scrubbed: BTreeSet<PartitionId>,
 }
 
-impl Rounds {
+impl RepairRounds {
+    /// Exchanges roots with all peers that share partitions, and starts comparisons where they
+    /// differ.
     async fn round(&mut self, repair: &Arc<Repair>) {
-        self.under_way.retain(|comparing| !comparing.is_finished());
+        self.comparisons
+            .retain(|comparison| !comparison.is_finished());
+
         let view = repair.control.view();
         let me = repair.cluster.who.node;
         let numbers = view.state.numbers();
-        let partitions = |other: NodeId| {
-            let both = |partition: &PartitionId| {
+        let shared_partitions = |other: NodeId| {
+            let is_shared = |partition: &PartitionId| {
+                let assignment = view.assignment(*partition);
                 numbers
                     .iter()
-                    .any(|it| view.assignment(*partition).shares(me, other, *it))
+                    .any(|numbers| assignment.shares(me, other, *numbers))
             };
-            PartitionId::all().filter(both).collect::<BTreeSet<_>>()
+            PartitionId::all()
+                .filter(is_shared)
+                .collect::<BTreeSet<_>>()
         };
-        let others = view
+        let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> = view
             .state
             .members
             .keys()
-            .copied()
-            .filter(|other| *other != me);
-        let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> = others
-            .map(|other| (other, partitions(other)))
+            .filter(|other| **other != me)
+            .map(|&other| (other, shared_partitions(other)))
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
+
         repair.ledger.lock().keep(|partition, other| {
             pairs
                 .get(&other)
@@ -250,11 +260,11 @@ impl Rounds {
         });
         repair.expect_roots(pairs.keys().copied());
 
-        let there = pairs
+        let requests = pairs
             .into_iter()
-            .filter(|(other, _)| !repair.cluster.is_silent(*other));
-        let asked = there.map(|(other, partitions)| ask_roots(repair, &view, other, partitions));
-        for (other, roots) in join_all(asked).await {
+            .filter(|(other, _)| !repair.cluster.is_silent(*other))
+            .map(|(other, partitions)| request_roots(repair, &view, other, partitions));
+        for (other, roots) in join_all(requests).await {
             if !roots.is_empty() {
                 repair.uncompared_since.lock().remove(&other);
             }
@@ -269,9 +279,9 @@ impl Rounds {
             .into_iter()
             .map(|(partition, _)| partition)
             .collect();
-        lasting
-            .difference(&self.scrubbed)
-            .for_each(|partition| repair.scrubber.request(*partition));
+        for partition in lasting.difference(&self.scrubbed) {
+            repair.scrubber.request(*partition);
+        }
         self.scrubbed = lasting;
     }
 
@@ -295,7 +305,8 @@ impl Rounds {
             ) else {
                 continue;
             };
-            if self.under_way.len() >= COMPARISONS_AT_ONCE {
+
+            if self.comparisons.len() >= COMPARISONS_AT_ONCE {
                 repair.ledger.lock().ended(
                     other,
                     partition,
@@ -304,46 +315,49 @@ impl Rounds {
                     SteadyTime::now().as_millis(),
                 );
             } else {
-                let comparing =
-                    Comparing::new(repair, view, other, partition, Arc::clone(&self.turns));
-                self.under_way
-                    .push(worker::spawn("comparing a partition", comparing.run(mode)));
+                let comparison =
+                    Comparison::new(repair, view, other, partition, Arc::clone(&self.permits));
+                self.comparisons
+                    .push(worker::spawn("comparing a partition", comparison.run(mode)));
             }
         }
     }
 }
 
-/// Asks a node for its roots of these partitions, and pairs the local ones with those that it has.
-async fn ask_roots(
+/// Requests a peer's roots of these partitions. Returns the local root and the peer's for each
+/// partition in which both have one.
+async fn request_roots(
     repair: &Repair,
     view: &View,
     other: NodeId,
     partitions: BTreeSet<PartitionId>,
 ) -> (NodeId, Vec<(PartitionId, (Root, Root))>) {
-    let asked = partitions
+    let epochs = partitions
         .iter()
         .map(|partition| (*partition, view.assignment(*partition).epoch))
         .collect();
-    let question = RequestFrame {
+    let frame = RequestFrame {
         epoch: view.state.layout.version,
         view: view.index,
         steady_ms: SteadyTime::now().as_millis(),
         left_ms: time::millis(ANSWER_BUDGET),
         floor: 0,
         stamp: repair.cluster.stamp(),
-        request: Request::Roots { partitions: asked },
+        request: Request::Roots { partitions: epochs },
     };
-    let roots = match repair
+
+    let response = repair
         .cluster
-        .ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET)
-        .await
-    {
+        .ask(other, Lane::Bulk, frame.encode(), ANSWER_BUDGET)
+        .await;
+    let roots = match response {
         Ok(ResponseFrame {
             response: Response::Roots(roots),
             ..
         }) if roots.len() == partitions.len() && roots.len() <= PARTITIONS => roots,
         Ok(_) | Err(_) => Vec::new(),
     };
+
     if repair.catch_up().await.is_none() {
         return (other, Vec::new());
     }
@@ -351,14 +365,18 @@ async fn ask_roots(
     let pair = |(partition, theirs): (_, Option<Root>)| {
         Some((partition, (repair.root(view, other, partition)?, theirs?)))
     };
-    (
-        other,
-        partitions.into_iter().zip(roots).filter_map(pair).collect(),
-    )
+    let pairs = partitions.into_iter().zip(roots).filter_map(pair).collect();
+    (other, pairs)
 }
 
 /// Records the end of a comparison.
-fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>, pages: u32) {
+fn record_comparison(
+    repair: &Repair,
+    other: NodeId,
+    partition: PartitionId,
+    ended: Option<Ended>,
+    pages: u32,
+) {
     repair.ledger.lock().ended(
         other,
         partition,
@@ -366,6 +384,7 @@ fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<En
         pages,
         SteadyTime::now().as_millis(),
     );
+
     let Some(ended) = ended.filter(|ended| ended.differing > 0) else {
         return;
     };

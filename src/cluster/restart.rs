@@ -58,11 +58,12 @@ impl Restarts {
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let missing = || NodeError::NotFound {
+        let not_found = || NodeError::NotFound {
             what: "node",
             name: node.to_string(),
         };
-        let name = &state.member(node).ok_or_else(missing)?.name;
+        let name = &state.member(node).ok_or_else(not_found)?.name;
+
         self.check_restart(&state, node, name)?;
         self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
             .await?;
@@ -137,7 +138,7 @@ impl Restarts {
     }
 
     /// Restarts this machine with a start number above that of an earlier run. The peers ignore a
-    /// run with a lower one, so they do not count on this one.
+    /// run with a lower number, so they do not rely on the current run.
     pub fn exceed_start(self: &Arc<Self>, earlier: u64) {
         if self.cluster.marks.read(|marks| marks.starts) >= earlier {
             return;
@@ -145,11 +146,12 @@ impl Restarts {
 
         let this = Arc::clone(self);
         worker::spawn("raising the start number", async move {
-            match this
+            let raised = this
                 .cluster
                 .change_marks(move |marks| marks.starts = marks.starts.max(earlier))
-                .await
-            {
+                .await;
+            match raised {
+                // A restart was already under way.
                 Ok(()) if this.switch.send_replace(true) => {}
                 Ok(()) => tracing::warn!(
                     earlier,
@@ -181,11 +183,8 @@ impl Restarts {
     }
 
     fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
-        if state
-            .update
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| !rollout.is_complete(&state.members))
+        if let Some(rollout) = &state.update.rollout
+            && !rollout.is_complete(&state.members)
         {
             return Err(conflict_error(
                 "an update is under way; let it finish, or go back",
@@ -196,7 +195,7 @@ impl Restarts {
             .members
             .keys()
             .copied()
-            .filter(|it| *it != node && state.member(*it).is_some())
+            .filter(|id| *id != node && state.member(*id).is_some())
             .collect();
         let up: BTreeSet<NodeId> = others
             .intersection(&self.cluster.serving())
@@ -208,7 +207,7 @@ impl Restarts {
 
         let down: Vec<&str> = others
             .difference(&up)
-            .filter_map(|it| Some(state.member(*it)?.name.as_str()))
+            .filter_map(|id| Some(state.member(*id)?.name.as_str()))
             .collect();
         if !down.is_empty() {
             return Err(conflict_error(format!(
@@ -279,15 +278,17 @@ fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Resu
         .entries()
         .rev()
         .filter(|entry| entry.seq < before_seq);
+
     let last = entries.find(|entry| {
         entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node)
     });
-    match last.filter(|entry| {
-        WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)
-    }) {
-        Some(_) => Err(conflict_error(
+
+    if let Some(entry) = last
+        && WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)
+    {
+        return Err(conflict_error(
             "another machine is restarting; try again when it is back",
-        )),
-        None => Ok(()),
+        ));
     }
+    Ok(())
 }

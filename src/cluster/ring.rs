@@ -16,7 +16,6 @@ use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, health_of};
 use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
-use ringfort_proto::control::members::Member;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::View;
@@ -25,7 +24,7 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 /// A node counts as an owner if it is among this many at the front of a list. It is the default `n`
 /// of buckets, as in a plan's preview.
-const COUNTED: usize = 3;
+const COUNTED_OWNERS: usize = 3;
 
 /// Finds the time of the newest log line that other nodes keep of a node, in RFC 3339.
 pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
@@ -34,7 +33,7 @@ pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Ring")]
 pub struct RingView {
-    /// Rises with every change of a rule.
+    /// The layout's version. It rises with every change of the owners or the phase of a partition.
     pub version: u64,
     /// The version in which the owners were last planned.
     pub planned: u64,
@@ -42,28 +41,28 @@ pub struct RingView {
     pub at_rest: bool,
     pub phases: Phases,
     pub nodes: Vec<ShareView>,
-    /// All 256.
+    /// All 256 partitions.
     pub partitions: Vec<PartitionView>,
     pub handoff: HandoffView,
-    /// Partition health for buckets that promise to read what was acked; null if there is no such
-    /// bucket.
+    /// The health of the partitions for strict buckets, whose reads return every acknowledged
+    /// write; null if there is no such bucket.
     pub strict: Option<HealthCounts>,
-    /// The same for weak buckets.
+    /// The health of the partitions for weak buckets; null if there is no such bucket.
     pub weak: Option<HealthCounts>,
     /// Pending transfers, by receiving node.
     pub transfers: Vec<TransferView>,
-    /// Set while handoff is paused.
+    /// The pause of handoff; null if handoff is not paused.
     pub pause: Option<PauseView>,
 }
 
 /// Numbers of partitions by health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HealthCounts {
-    /// Every owner is up and has all of its data.
+    /// Partitions whose owners are all up and have all their data.
     pub whole: usize,
-    /// Every request is answered, by fewer than N owners.
+    /// Partitions in which every request succeeds, but with fewer than N owners.
     pub below: usize,
-    /// Some requests fail.
+    /// Partitions in which some requests fail.
     pub lost: usize,
 }
 
@@ -72,13 +71,13 @@ pub struct TransferView {
     pub to: NodeId,
     pub name: String,
     pub up: bool,
-    /// Partitions still to merge.
+    /// The number of partitions that the node still has to merge.
     pub partitions: usize,
-    /// Bytes of objects received since it started; null if it has not reported.
+    /// Bytes of objects that the node has received since it started; null if it has not reported.
     pub bytes: Option<u64>,
-    /// Averaged over the last few seconds.
+    /// Bytes received per second, averaged over the last few seconds.
     pub bytes_per_s: Option<u64>,
-    /// Seconds left at the pace so far.
+    /// The estimated seconds left, at the rate so far.
     pub eta_s: Option<u64>,
 }
 
@@ -106,9 +105,9 @@ pub struct PauseView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Phases {
     pub settled: usize,
-    /// Writes go to the old and the new owners, reads to the old.
+    /// Partitions whose writes go to the old and the new owners, and whose reads go to the old.
     pub both: usize,
-    /// Writes go to the old and the new owners, reads to the new.
+    /// Partitions whose writes go to the old and the new owners, and whose reads go to the new.
     pub read_next: usize,
 }
 
@@ -117,28 +116,29 @@ pub struct ShareView {
     pub id: NodeId,
     pub name: String,
     pub zone: String,
-    /// Partitions in which it is among the first three owners.
+    /// The number of partitions in which the node is among the first three owners.
     pub owns: usize,
-    /// Partitions that it is to own and does not yet.
+    /// The number of partitions that the node will own and does not own yet.
     pub comes: usize,
-    /// The highest layout version that it has durably adopted; null before its first report.
+    /// The highest layout version that the node has durably adopted; null before its first report.
     pub adopted: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionView {
-    /// Counts from 0.
+    /// The partition's number, counted from 0.
     pub id: PartitionId,
-    /// The version in which its rules last changed.
+    /// The layout version in which the partition's owners or phase last changed.
     pub epoch: u64,
-    /// `settled`, `both`, `read_next`.
+    /// `settled` outside a transition; `both` while writes also go to the new owners; `read_next`
+    /// once reads have moved to them.
     #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
     pub phase: String,
-    /// `whole`, `below` or `lost`, for buckets that promise to read what was acked; null if there
-    /// is no such bucket.
+    /// The health for strict buckets, whose reads return every acknowledged write: `whole`, `below`
+    /// or `lost`; null if there is no such bucket.
     #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
     pub strict: Option<String>,
-    /// The same for weak buckets.
+    /// The health for weak buckets, with the same values.
     #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
     pub weak: Option<String>,
     pub now: ListView,
@@ -151,7 +151,7 @@ pub struct ListView {
     pub owners: Vec<NodeId>,
     /// The owners that count in reads.
     pub synced: Vec<NodeId>,
-    /// Whether lost owners were struck from the list. Every request then needs all remaining
+    /// Whether lost owners were removed from the list. Every request then needs all remaining
     /// owners.
     pub struck: bool,
 }
@@ -164,7 +164,8 @@ pub struct HandoffView {
     pub partitions: usize,
     /// Bytes of objects received since it started.
     pub bytes: u64,
-    /// Seconds left at the pace so far; null if nothing is left or no partition is done yet.
+    /// The estimated seconds left, at the rate so far; null if nothing is left, no partition is
+    /// done yet, or handoff is stalled.
     pub eta_s: Option<u64>,
 }
 
@@ -196,32 +197,36 @@ impl Ring {
         }
     }
 
-    /// The number of the node's partitions that have no synced copy on another live node.
+    /// Counts the node's partitions that have no synced copy on another live node.
     pub fn lost_with(&self, node: NodeId) -> usize {
         let state = self.control.state();
         let live = self.cluster.live();
-        let elsewhere = |assignment: &Assignment| {
+
+        let has_other_copy = |assignment: &Assignment| {
             assignment.now.owners.iter().any(|owner| {
                 *owner != node && live.contains(owner) && assignment.now.is_synced(*owner)
             })
         };
-        let its = state
+        let owned = state
             .layout
             .assignments()
             .filter(|(_, assignment)| assignment.now.owners.contains(&node));
-        its.filter(|(_, assignment)| !elsewhere(assignment)).count()
+        owned
+            .filter(|(_, assignment)| !has_other_copy(assignment))
+            .count()
     }
 
     pub fn copies(&self) -> Copies {
         let state = self.control.state();
         let live = self.cluster.live();
+
         let mut copies = Copies {
             wanted: 0,
             there: 0,
             each: 0,
         };
         for (_, assignment) in state.layout.assignments() {
-            let owners = assignment.now.owners.iter().take(COUNTED);
+            let owners = assignment.now.owners.iter().take(COUNTED_OWNERS);
             copies.each = copies.each.max(owners.len());
             copies.wanted += owners.len();
             copies.there += owners
@@ -234,12 +239,13 @@ impl Ring {
     pub fn view(&self) -> RingView {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
-        let stands = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
-        let partition =
-            |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
+
+        let health = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
+        let partition_view =
+            |((id, assignment), health): ((PartitionId, &Assignment), &PartitionHealth)| {
                 let next = assignment.next.as_ref().map(|next| list_view(&next.list));
-                let strict = stands.strict.map(in_word);
-                let weak = stands.weak.map(in_word);
+                let strict = health.strict.map(health_name);
+                let weak = health.weak.map(health_name);
                 PartitionView {
                     id,
                     epoch: assignment.epoch,
@@ -250,7 +256,12 @@ impl Ring {
                     next,
                 }
             };
-        let partitions: Vec<_> = layout.assignments().zip(&stands).map(partition).collect();
+        let partitions: Vec<_> = layout
+            .assignments()
+            .zip(&health)
+            .map(partition_view)
+            .collect();
+
         let leaving = layout.leaving.iter().map(|(id, zone)| (*id, zone.clone()));
         let mut nodes: Vec<_> = layout
             .nodes
@@ -287,65 +298,59 @@ impl Ring {
             adopted: layout.adopted.get(&id).copied(),
         };
         let nodes = nodes.into_iter().map(share).collect();
-        let phases = phases_of(layout);
-        let handoff = self.handoff_view();
-        let version = layout.version;
-        let planned = layout.planned;
-        let at_rest = layout.is_at_rest();
-        let strict = counts(stands.iter().map(|one| one.strict));
-        let weak = counts(stands.iter().map(|one| one.weak));
-        let transfers = self.transfers(&view);
-        let pause = self.handoff.pause().map(|pause| PauseView {
-            reason: pause.reason,
-            since: time::rfc3339(pause.since_ms),
-            until: time::rfc3339(pause.until_ms),
-        });
+
         RingView {
-            version,
-            planned,
-            at_rest,
-            phases,
+            version: layout.version,
+            planned: layout.planned,
+            at_rest: layout.is_at_rest(),
+            phases: phases_of(layout),
             nodes,
             partitions,
-            handoff,
-            strict,
-            weak,
-            transfers,
-            pause,
+            handoff: self.handoff_view(),
+            strict: count_health(health.iter().map(|partition| partition.strict)),
+            weak: count_health(health.iter().map(|partition| partition.weak)),
+            transfers: self.transfers(&view),
+            pause: self.handoff.pause().map(|pause| PauseView {
+                reason: pause.reason,
+                since: time::rfc3339(pause.since_ms),
+                until: time::rfc3339(pause.until_ms),
+            }),
         }
     }
 
-    /// What each node still has to merge. The layout gives the amount, and the node reports the
-    /// rate.
+    /// Lists what each node still has to merge. The layout gives the amount, and the node reports
+    /// the rate.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let numbers = view.state.user_numbers();
         let live = self.cluster.live();
-        let left = |node: NodeId| {
-            view.state
+
+        let mut transfers = Vec::new();
+        for (&id, member) in view.state.members.iter() {
+            if view.state.member(id).is_none() {
+                continue;
+            }
+            let partitions = view
+                .state
                 .layout
                 .assignments()
-                .filter(|(_, assignment)| !assignment.sources(node, &numbers).is_empty())
-                .count()
-        };
-        let there = view
-            .state
-            .members
-            .iter()
-            .filter(|(id, _)| view.state.member(**id).is_some());
-        let of_node = |(id, member): (&NodeId, &Member)| {
-            let partitions = Some(left(*id)).filter(|left| *left > 0)?;
-            let told = self.cluster.load_of(*id).map(|told| told.handoff);
-            Some(TransferView {
-                to: *id,
+                .filter(|(_, assignment)| !assignment.sources(id, &numbers).is_empty())
+                .count();
+            if partitions == 0 {
+                continue;
+            }
+
+            let report = self.cluster.load_of(id).map(|load| load.handoff);
+            transfers.push(TransferView {
+                to: id,
                 name: member.name.clone(),
-                up: live.contains(id),
+                up: live.contains(&id),
                 partitions,
-                bytes: told.map(|told| told.bytes),
-                bytes_per_s: told.map(|told| told.bytes_per_s),
-                eta_s: told.and_then(|told| told.eta_s),
-            })
-        };
-        there.filter_map(of_node).collect()
+                bytes: report.map(|report| report.bytes),
+                bytes_per_s: report.map(|report| report.bytes_per_s),
+                eta_s: report.and_then(|report| report.eta_s),
+            });
+        }
+        transfers
     }
 
     fn handoff_view(&self) -> HandoffView {
@@ -365,7 +370,7 @@ impl Subsystem for Ring {
     }
 }
 
-fn in_word(health: Health) -> &'static str {
+fn health_name(health: Health) -> &'static str {
     match health {
         Health::Whole => "whole",
         Health::Below => "below",
@@ -373,16 +378,17 @@ fn in_word(health: Health) -> &'static str {
     }
 }
 
-fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
+/// Counts the partitions by health. Returns `None` if no partition has a health of this kind.
+fn count_health(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
     let mut counts = HealthCounts::default();
     let mut any = false;
     for health in all.flatten() {
         any = true;
-        *match health {
-            Health::Whole => &mut counts.whole,
-            Health::Below => &mut counts.below,
-            Health::Lost => &mut counts.lost,
-        } += 1;
+        match health {
+            Health::Whole => counts.whole += 1,
+            Health::Below => counts.below += 1,
+            Health::Lost => counts.lost += 1,
+        }
     }
     any.then_some(counts)
 }
@@ -409,5 +415,8 @@ fn list_view(list: &List) -> ListView {
 
 /// Whether a node is within the first three of a list.
 pub fn is_among(list: &ListView, node: NodeId) -> bool {
-    list.owners.iter().take(COUNTED).any(|owner| *owner == node)
+    list.owners
+        .iter()
+        .take(COUNTED_OWNERS)
+        .any(|owner| *owner == node)
 }

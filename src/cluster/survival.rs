@@ -19,15 +19,15 @@ use ringfort_runtime::cluster::status::is_synced;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Survives {
     pub machines: u32,
-    /// Why it does not survive more.
+    /// The reason why the cluster does not survive more failures.
     pub reason: String,
-    /// What to do to survive more.
+    /// The operator's next step to survive more failures.
     pub next: String,
     /// The console page for that step.
     pub page: String,
 }
 
-struct Step {
+struct OperatorStep {
     text: String,
     page: String,
 }
@@ -39,17 +39,19 @@ impl Ring {
         let mut intact = live.clone();
         intact.retain(|node| !self.is_damaged(&state, *node));
         let margins = survives::survives(&state.layout, &intact, &state.user_numbers());
-        let data = margins
+        let data_margin = margins
             .strict
             .or(margins.weak)
             .map(|margins| margins.machines);
+
         let voters = self.control.group.voters();
-        let votes = voters
+        let spare_voters = voters
             .iter()
             .filter(|voter| live.contains(voter))
             .count()
             .checked_sub(voters.len() / 2 + 1);
-        let of_data = |cause: Cause| {
+
+        let data_reason = |cause: Cause| {
             let Cause {
                 partition,
                 owners,
@@ -60,12 +62,14 @@ impl Ring {
                 "part {partition} of the data has {owners} complete copies on machines that are up, and requests need {need}"
             )
         };
-        let (machines, reason) = match (data.map(|margin| (margin.left, margin.cause)), votes) {
-            _ if state.layout.nodes.len() == 1 => (0, of_one_owner(&state)),
+
+        let data_margin = data_margin.map(|margin| (margin.left, margin.cause));
+        let (machines, reason) = match (data_margin, spare_voters) {
+            _ if state.layout.nodes.len() == 1 => (0, single_owner_reason(&state)),
             (Some((None | Some(0), _)), _) if intact != live => {
                 (0, "a machine has lost some of its copies to damage".to_owned())
             }
-            (Some((None, cause)), _) => (0, of_data(cause)),
+            (Some((None, cause)), _) => (0, data_reason(cause)),
             (Some((Some(0), _)), Some(_)) => {
                 (0, "if one more machine fails, some requests are refused until it is back; nothing is lost".to_owned())
             }
@@ -74,12 +78,13 @@ impl Ring {
                 "more than half of the machines that decide on settings are missing: settings cannot be changed"
                     .to_owned(),
             ),
-            (Some((Some(left), cause)), Some(votes)) if left <= votes => (left, of_data(cause)),
-            (_, Some(votes)) => {
-                (votes, format!("{} machines decide on settings, and more than half of them are needed", voters.len()))
+            (Some((Some(left), cause)), Some(spare)) if left <= spare => (left, data_reason(cause)),
+            (_, Some(spare)) => {
+                (spare, format!("{} machines decide on settings, and more than half of them are needed", voters.len()))
             }
         };
-        let Step { text, page } = self.next_step(&state, &live);
+
+        let OperatorStep { text, page } = self.next_step(&state, &live);
         Survives {
             machines: u32::try_from(machines).unwrap_or(u32::MAX),
             reason,
@@ -88,21 +93,22 @@ impl Ring {
         }
     }
 
-    /// Whether a member lacks some of its copies. Each of the first two alarms alone can outlast
-    /// the repair.
+    /// Whether a member lacks some of its copies. `ScrubFailed` and `CorruptRecord` count only
+    /// together, because each alone can outlast the repair.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has = |code| self.cluster.has_alarm(node, code);
         state.layout.has_others(node)
             && ((has(Code::ScrubFailed) && has(Code::CorruptRecord)) || has(Code::FilesGone))
     }
 
-    /// The operator's next step to survive more: the first case below that applies.
-    fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> Step {
-        let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
+    /// Returns the operator's next step to survive more failures, which is the first case below
+    /// that applies.
+    fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> OperatorStep {
+        let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
         let down: Vec<_> = state
             .members
             .iter()
-            .filter(there)
+            .filter(is_member)
             .filter(|(id, _)| !live.contains(id))
             .collect();
         if let [(id, member)] = *down {
@@ -110,56 +116,61 @@ impl Ring {
                 "start machine `{}` again, or replace it if it is gone for good",
                 member.name
             );
-            return Step {
+            return OperatorStep {
                 text,
                 page: format!("/members/{id}"),
             };
         }
+
         if !down.is_empty() {
             let text = format!("start the {} machines that are down", down.len());
-            return Step {
+            return OperatorStep {
                 text,
                 page: "/members?show=trouble".to_owned(),
             };
         }
+
         if let Some((id, member)) = state
             .members
             .iter()
-            .filter(there)
+            .filter(is_member)
             .find(|(id, _)| self.is_damaged(state, **id))
         {
-            return Step {
+            return OperatorStep {
                 text: format!("see the alarm about the disk of machine `{}`", member.name),
                 page: format!("/members/{id}"),
             };
         }
+
         if let Some(staged) = state.staged.as_ref() {
             let text = format!("look at plan {}, which waits, and start it", staged.version);
-            return Step {
+            return OperatorStep {
                 text,
                 page: "/ring#plan".to_owned(),
             };
         }
+
         if !is_synced(state) {
-            let paused = self.handoff.pause().is_some();
-            let text = if paused {
+            let is_paused = self.handoff.pause().is_some();
+            let text = if is_paused {
                 "let copying go on"
             } else {
                 "wait until all data is copied"
             };
-            return Step {
+            return OperatorStep {
                 text: text.to_owned(),
                 page: "/ring#transfers".to_owned(),
             };
         }
-        let needs_all_copies = |it: Numbers| it.r.max(it.w) >= it.n;
+
+        let needs_all_copies = |numbers: Numbers| numbers.r.max(numbers.w) >= numbers.n;
         if state.layout.nodes.len() >= 3
             && let Some((name, _)) = state
                 .user_buckets()
                 .find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
         {
             let text = format!("let bucket `{name}` keep more copies than a read or a write needs");
-            return Step {
+            return OperatorStep {
                 text,
                 page: format!("/data/{name}/about"),
             };
@@ -167,12 +178,12 @@ impl Ring {
 
         let page = "/members#invite".to_owned();
         let text = match state.layout.nodes.len() {
-            1 if state.members.iter().filter(there).count() == 1 => "add two machines",
+            1 if state.members.iter().filter(is_member).count() == 1 => "add two machines",
             1 | 2 => "add a third machine",
             3 | 4 => "use five machines, and buckets with 5 copies",
             _ => "use buckets with more copies",
         };
-        Step {
+        OperatorStep {
             text: text.to_owned(),
             page,
         }
@@ -180,7 +191,7 @@ impl Ring {
 }
 
 /// Why a cluster with a single owner survives no failure.
-fn of_one_owner(state: &State) -> String {
+fn single_owner_reason(state: &State) -> String {
     let machines = state
         .members
         .values()

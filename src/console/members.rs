@@ -14,7 +14,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_cluster::join::Invitation;
-use ringfort_cluster::members::{DrainView, FiguresView, MemberView, state_for_people};
+use ringfort_cluster::members::{DrainView, FiguresView, MemberView, state_for_display};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
@@ -233,7 +233,7 @@ pub fn state(member: &MemberView) -> Light {
 pub fn past_state(state: &str) -> &str {
     match state {
         "suspect" => "not answering",
-        other => state_for_people(other),
+        other => state_for_display(other),
     }
 }
 

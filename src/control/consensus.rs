@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use ringfort_proto::control::{Applied, Command, Refused, State};
 
+/// Why a proposal failed. Only after `Unknown` may the command have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The state machine refused it. Nothing changed.
+    /// The state machine refused the command. Nothing changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     #[error("the disk is full; nothing was changed")]
@@ -21,15 +22,18 @@ pub enum ProposeError {
     Unknown,
 }
 
+/// The future that [`Consensus::propose`] returns.
 pub type Proposal<'a> = Pin<Box<dyn Future<Output = Result<Applied, ProposeError>> + Send + 'a>>;
 
 /// Orders commands and holds the resulting state.
 pub trait Consensus: Send + Sync + 'static {
-    /// Commits a command. When this returns `Ok`, [`Consensus::state`] shows it and it is durable.
+    /// Commits a command. When this returns `Ok`, the change is durable and visible in
+    /// [`Consensus::state`].
     fn propose(&self, command: Command) -> Proposal<'_>;
-    /// This node's copy of the state.
+    /// Returns this node's copy of the state.
     fn state(&self) -> Arc<State>;
-    /// The state and its position in the command order. A later state has a higher position.
+    /// Returns the state and its position in the command order. A later state has a higher
+    /// position.
     fn view(&self) -> (u64, Arc<State>);
     /// Flushes pending writes and closes cleanly. Blocks.
     fn close(&self);

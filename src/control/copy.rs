@@ -3,9 +3,9 @@
 //!
 //! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets
 //! would be unknown. The copy is therefore written whenever ids or members change, after each
-//! change of an operator, with each snapshot, and at the close. It also replaces a damaged
-//! snapshot, gives a member its peers' addresses and keys, and shows that older files were put
-//! back.
+//! change by an operator, with each snapshot, and when the group closes. It also replaces a damaged
+//! snapshot, gives a member its peers' addresses and keys, and reveals that the control directory
+//! was replaced with an older version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,27 +18,32 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::machine::View;
 use crate::snapshot;
-use crate::snapshot::{Snapshot, Writer};
+use crate::snapshot::{Snapshot, SnapshotWriter};
 use ringfort_base::id::ClusterId;
 use ringfort_base::time;
 
+/// How long to wait before a failed write is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// The copy that belongs to a control directory.
+/// Returns the path of the copy that belongs to the control directory `dir`.
 pub fn path(dir: &Path) -> PathBuf {
     dir.with_extension("copy")
 }
 
-/// `None` if the copy is missing, unreadable or of another cluster. The next start writes it again.
+/// Reads the copy. Returns `None` if it is missing, unreadable or from another cluster. The next
+/// start then writes it again.
 pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
-    let copy = snapshot::decode(&std::fs::read(path(dir)).ok()?).ok()?;
-    copy.state
-        .birth
-        .as_ref()
-        .is_some_and(|birth| birth.cluster == cluster)
-        .then_some(copy)
+    let bytes = std::fs::read(path(dir)).ok()?;
+    let copy = snapshot::decode(&bytes).ok()?;
+
+    let identity = copy.state.birth.as_ref()?;
+    if identity.cluster != cluster {
+        return None;
+    }
+    Some(copy)
 }
 
+/// Removes the copy. A missing file is not an error.
 pub fn remove(dir: &Path) -> io::Result<()> {
     match std::fs::remove_file(path(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -47,28 +52,29 @@ pub fn remove(dir: &Path) -> io::Result<()> {
 }
 
 /// Writes the copy of a running node.
-pub(crate) struct Keeper {
-    writer: Writer,
-    progress: Mutex<Progress>,
+pub(crate) struct CopyWriter {
+    writer: SnapshotWriter,
+    progress: Mutex<CopyProgress>,
 }
 
-struct Progress {
-    /// What the file holds, or will hold after the current write.
+struct CopyProgress {
+    /// The state that the file holds, or will hold after the current write.
     written: View,
     /// Whether the next newer state is written even if it has the same ids and members.
     is_due: bool,
     /// When a failed write is repeated, even if the state has not changed.
     retry_at: Option<Instant>,
+    /// Receives the result of the write in progress.
     writing: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
-impl Keeper {
+impl CopyWriter {
     pub fn new(dir: &Path, cluster: ClusterId) -> Self {
-        let found = read(dir, cluster).unwrap_or_default();
-        let written = View::new(found.last, found.membership, Arc::new(found.state));
+        let existing = read(dir, cluster).unwrap_or_default();
+        let written = View::new(existing.last, existing.membership, Arc::new(existing.state));
         Self {
-            writer: Writer::new(path(dir)),
-            progress: Mutex::new(Progress {
+            writer: SnapshotWriter::new(path(dir)),
+            progress: Mutex::new(CopyProgress {
                 written,
                 is_due: false,
                 retry_at: None,
@@ -77,13 +83,16 @@ impl Keeper {
         }
     }
 
-    pub fn request(&self) {
+    /// Makes the next newer state due for writing, even without an essential change.
+    pub fn request_write(&self) {
         self.progress.lock().is_due = true;
     }
 
     /// Starts a write if one is due and none is running.
-    pub fn follow(&self, view: &View) {
+    pub fn write_if_due(&self, view: &View) {
         let mut progress = self.progress.lock();
+
+        // Collect the result of the previous write.
         if let Some(writing) = &mut progress.writing {
             match writing.try_recv() {
                 Err(TryRecvError::Empty) => return,
@@ -99,50 +108,58 @@ impl Keeper {
         let written = &progress.written;
         let has_changed =
             view.next > written.next && (progress.is_due || has_essential_change(written, view));
-        if has_changed || progress.retry_at.is_some_and(|at| time::mono() >= at) {
-            *progress = Progress {
+        if has_changed
+            || progress
+                .retry_at
+                .is_some_and(|retry_at| time::mono() >= retry_at)
+        {
+            *progress = CopyProgress {
                 written: view.clone(),
                 is_due: false,
                 retry_at: None,
-                writing: self.begin(view),
+                writing: self.start_write(view),
             };
         }
     }
 
-    /// Writes the last state and waits for it.
+    /// Writes the final state if the copy is behind, and waits for all writes. Blocks.
     pub fn close(&self, view: &View) {
         let progress = self.progress.lock();
         if view.next > progress.written.next || progress.retry_at.is_some() {
-            self.begin(view);
+            self.start_write(view);
         }
         self.writer.close();
     }
 
-    fn begin(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
+    fn start_write(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
         let View {
             state,
             last,
             membership,
             ..
         } = view.clone();
-        let begun = self
+
+        match self
             .writer
-            .begin(last, move || snapshot::encode(last, &membership, &state));
-        begun
-            .inspect_err(
-                |error| tracing::debug!(%error, "the copy of the control state was not begun"),
-            )
-            .ok()
+            .begin(last, move || snapshot::encode(last, &membership, &state))
+        {
+            Ok(receiver) => Some(receiver),
+            Err(error) => {
+                tracing::debug!(%error, "the copy of the control state was not begun");
+                None
+            }
+        }
     }
 }
 
+/// Whether the state has changed in a way that a repair from an older copy must not undo.
 fn has_essential_change(old: &View, new: &View) -> bool {
     old.membership != new.membership
         || old.state.next_ids() != new.state.next_ids()
         || old.state.members != new.state.members
         // An older state would reopen a finished restore, whose remedies then drop the data.
         || old.state.buckets != new.state.buckets
-        // Each change of an operator has an audit entry, such as the block of a device.
+        // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()
         || old.state.access_audit.entries().next_back() != new.state.access_audit.entries().next_back()
         || old.state.sessions != new.state.sessions

@@ -1,6 +1,7 @@
-//! Records that this node leaves its history for another, until it has dropped the data of the
-//! buckets whose ids mean something else there. The file is written before the other history's
-//! snapshot, and read at the next start.
+//! The fork file records that this node is switching to another history of the control state. The
+//! file remains until the node has dropped the data of the buckets whose ids have a different
+//! meaning in that history. It is written before the other history's snapshot, and read at the next
+//! start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,25 +15,29 @@ use ringfort_store::data_dir;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"control fork";
 
+/// The content of the fork file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The generation of the other history. While the control state has a lower one, its snapshot
-    /// was not stored.
+    /// The generation of the other history. If the control state has a lower generation, the
+    /// snapshot of the other history has not been stored.
     pub generation: u64,
-    /// The data of all buckets from this number on must go.
+    /// The data of all buckets from this number on must be dropped.
     pub first_bucket: u32,
 }
 
-/// Beside the control directory, because the data must go even if that is replaced.
+/// The file is beside the control directory, because the data must be dropped even if that
+/// directory is replaced.
 fn path(dir: &Path) -> PathBuf {
     dir.with_extension("fork")
 }
 
 impl Fork {
+    /// Reads the fork file that belongs to the control directory `dir`, if there is one.
     pub fn read(dir: &Path) -> io::Result<Option<Self>> {
         let Some(bytes) = snapshot::read_bytes(&path(dir))? else {
             return Ok(None);
         };
+
         codec::unseal(VERSION, CONTEXT, &bytes)
             .map(Some)
             .map_err(io::Error::other)
@@ -42,10 +47,14 @@ impl Fork {
         data_dir::write_whole(&path(dir), &codec::seal(VERSION, CONTEXT, &self))
     }
 
-    /// Durably, or a later start would drop the data of the new history.
+    /// Removes the file durably. If it reappeared after a crash, a later start would drop the data
+    /// of the new history.
     pub fn remove(dir: &Path) -> io::Result<()> {
         std::fs::remove_file(path(dir))?;
-        dir.parent()
-            .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+
+        match dir.parent() {
+            Some(parent) => std::fs::File::open(parent)?.sync_all(),
+            None => Ok(()),
+        }
     }
 }

@@ -19,17 +19,17 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::copy;
 use crate::group::divergence::Histories;
-use crate::lane::fragments::Incoming;
+use crate::lane::fragments::IncomingTransfers;
 use crate::lane::replication::Network;
 use crate::lane::{LaneError, Link, RaftLane};
 use crate::level_mark::LevelMark;
 use crate::log::Log;
 use crate::machine::{Machine, View};
-use crate::match_index::Matched;
+use crate::match_index::MatchIndexes;
 use crate::message::{Response, Role, Status};
 use crate::snapshot;
-use crate::snapshot::Writer;
-use crate::types::{Ballot, Id, Members, Types};
+use crate::snapshot::SnapshotWriter;
+use crate::types::{Ballot, EntryId, Members, Types};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE};
@@ -50,35 +50,36 @@ mod vote_guard;
 #[cfg(test)]
 mod tests;
 
-/// Bytes of the control journal after which a snapshot replaces it.
+/// A snapshot is triggered after this many bytes have been written to the control journal.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
-/// Log entries kept after a snapshot, so that a briefly absent node catches up without receiving
-/// the whole state.
+/// The number of log entries that are kept after a snapshot, so that a briefly absent node catches
+/// up without receiving the whole state.
 const CONTROL_LOG_KEEP: u64 = 64;
 /// The size of a snapshot chunk. At the lowest throughput it takes a fifth of its timeout.
-const CONTROL_PIECE_BYTES: usize = 64 * 1024;
+const CONTROL_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further ones get 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
-/// openraft's own lease. It is shorter than ours, so that a voter that reports no leader also
-/// grants its vote.
+/// The leader lease inside openraft. It is shorter than `CONTROL_LEASE`, so that a voter that
+/// grants a pre-vote also grants its vote.
 const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
-/// How long a candidate waits for a vote, which is synced before it is given. openraft requires
-/// less than its lease.
-const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(590);
-/// How long a request waits for a node on a slow line that is behind. It receives about 1 MB in
-/// that time.
+/// How long a candidate waits for a vote, which the voter syncs before it responds. openraft
+/// requires this to be shorter than its lease.
+const CONTROL_VOTE_TIMEOUT: Duration = Duration::from_millis(590);
+/// How long a request waits for this node to catch up over a slow link. The node receives about
+/// 1 MB in that time.
 const CONTROL_CATCH_UP_MAX: Duration = Duration::from_secs(15);
-/// The timeout for a snapshot chunk. The last one is installed before its response.
-const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
+/// The timeout for a snapshot chunk. It also covers the installation of the snapshot, which
+/// precedes the response to the last chunk.
+const CONTROL_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a node gets its group.
+/// Whether a starting node already belongs to a group, founds one or joins one.
 #[derive(Debug, Clone, Copy)]
-pub enum Birth {
-    /// It is already a member, so a missing journal is corruption.
+pub enum StartMode {
+    /// The node is already a member, so a missing journal is corruption.
     Known,
-    /// It founds a group as its only voter.
+    /// The node founds a group as its only voter.
     Found(recovery::Birth),
-    /// It waits for a leader to add it.
+    /// The node waits for a leader to add it.
     Join(recovery::Birth),
 }
 
@@ -90,41 +91,46 @@ struct Inner {
     me: NodeId,
     raft: Raft<Types>,
     log: Log,
-    matched: Arc<Matched>,
+    match_indexes: Arc<MatchIndexes>,
     link: Arc<Link>,
-    transfers: Mutex<Incoming>,
-    writer: Arc<Writer>,
-    copy: OnceLock<copy::Keeper>,
+    /// The fragments of large requests from peers.
+    transfers: Mutex<IncomingTransfers>,
+    /// Writes the snapshot file.
+    writer: Arc<SnapshotWriter>,
+    copy: OnceLock<copy::CopyWriter>,
     view: watch::Receiver<View>,
-    campaign: Mutex<ElectionTimer>,
-    contact: Mutex<Contact>,
+    election_timer: Mutex<ElectionTimer>,
+    contact: Mutex<LeaderContact>,
     /// The ballot under which this process has begun a branch of the history.
-    branch: tokio::sync::Mutex<Option<Ballot>>,
+    branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
     histories: Mutex<Histories>,
     must_restart: watch::Receiver<bool>,
     /// Whether this node may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
     /// When each member was first reported down.
-    down: Mutex<BTreeMap<NodeId, Instant>>,
-    places: Arc<Semaphore>,
+    down_since: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
+    proposal_permits: Arc<Semaphore>,
     poison: Poison,
     closing: AtomicBool,
 }
 
 /// When this node last had contact with a leader that holds a majority.
 #[derive(Default)]
-struct Contact {
-    at: Option<Instant>,
-    /// A contact time that counts once this node has applied the entries before this index.
-    when: Option<(Instant, u64)>,
+struct LeaderContact {
+    /// The latest contact for which this node has applied everything that was committed then.
+    confirmed_at: Option<Instant>,
+    /// A newer contact time and a log index. The time becomes confirmed once this node has applied
+    /// the entries before that index.
+    pending: Option<(Instant, u64)>,
 }
 
-/// Ends the process once, on behalf of the first caller.
+/// Holds the callback that ends the process after a fatal error. Only the first error runs it.
 #[derive(Clone)]
 struct Poison(Arc<Mutex<Option<OnPoison>>>);
 
 impl Poison {
-    fn fire(&self, error: &JournalError) {
+    fn trigger(&self, error: &JournalError) {
         let on_poison = self.0.lock().take();
         if let Some(on_poison) = on_poison {
             on_poison(error);
@@ -133,17 +139,18 @@ impl Poison {
 }
 
 type Metrics = RaftMetrics<u64, EmptyNode>;
-type State = RaftState<u64, EmptyNode, TokioInstant>;
+type CoreState = RaftState<u64, EmptyNode, TokioInstant>;
 
 /// Spawns a task that must end with its group or by a deadline.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
-    run(tasks::once(name, task))
+    spawn_metered(tasks::once(name, task))
 }
 
-fn end(name: &'static str, why: &str) {
+/// Ends the process, because the group cannot work without the task that failed.
+fn exit_after_task_failure(name: &'static str, why: &str) {
     tracing::error!(
         task = name,
         why,
@@ -156,11 +163,12 @@ fn end(name: &'static str, why: &str) {
     clippy::disallowed_methods,
     reason = "the one place of this layer that spawns"
 )]
-fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T> {
+fn spawn_metered<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T> {
     tokio::spawn(task)
 }
 
-pub(crate) fn draw() -> u64 {
+/// Returns a random number for election timeouts and ids.
+pub(crate) fn random_u64() -> u64 {
     // Without entropy the clock is enough to make nodes differ.
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| Uptime::now().as_millis())
 }
@@ -170,11 +178,12 @@ fn config() -> Config {
     Config {
         cluster_name: "ringfort".to_owned(),
         heartbeat_interval: ms(CONTROL_HEARTBEAT),
-        election_timeout_min: ms(CONTROL_VOTE_WAIT),
+        election_timeout_min: ms(CONTROL_VOTE_TIMEOUT),
         election_timeout_max: ms(CONTROL_LEASE_INNER),
+        // `ticker` starts elections, after a pre-vote.
         enable_elect: false,
-        install_snapshot_timeout: ms(CONTROL_PIECE_WAIT),
-        snapshot_max_chunk_size: CONTROL_PIECE_BYTES as u64,
+        install_snapshot_timeout: ms(CONTROL_CHUNK_TIMEOUT),
+        snapshot_max_chunk_size: CONTROL_CHUNK_BYTES as u64,
         // Snapshots are triggered by bytes, not by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: CONTROL_LOG_KEEP,
@@ -182,7 +191,7 @@ fn config() -> Config {
     }
 }
 
-fn ended(error: impl std::fmt::Display) -> JournalError {
+fn raft_stopped(error: impl std::fmt::Display) -> JournalError {
     JournalError::Poisoned {
         source: std::io::Error::other(format!("the control group ended: {error}")),
     }
@@ -195,88 +204,104 @@ impl Group {
     pub async fn open(
         dir: &Path,
         me: NodeId,
-        birth: Birth,
+        mode: StartMode,
         lane: Arc<dyn RaftLane>,
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
-        let known = snapshot::read(dir)?;
+        let stored_snapshot = snapshot::read(dir)?;
         let poison = Poison(Arc::new(Mutex::new(Some(on_poison))));
-        let matched = Arc::new(Matched::new(me.0));
-        let born = match birth {
-            Birth::Known => None,
-            Birth::Found(birth) | Birth::Join(birth) => Some(birth),
+        let match_indexes = Arc::new(MatchIndexes::new(me.0));
+
+        // Open the log.
+        let identity = match mode {
+            StartMode::Known => None,
+            StartMode::Found(identity) | StartMode::Join(identity) => Some(identity),
         };
-        let by_journal = poison.clone();
-        let on_poison = Box::new(move |error: &JournalError| by_journal.fire(error));
-        let (log, report) = Log::open(dir, born, known.last, Arc::clone(&matched), on_poison)?;
+        let journal_poison = poison.clone();
+        let on_poison = Box::new(move |error: &JournalError| journal_poison.trigger(error));
+        let (log, report) = Log::open(
+            dir,
+            identity,
+            stored_snapshot.last,
+            Arc::clone(&match_indexes),
+            on_poison,
+        )?;
+
+        // Only a sole voter may resume its leadership without an election.
         let members = log
             .members()
-            .unwrap_or_else(|| known.membership.members.clone());
+            .unwrap_or_else(|| stored_snapshot.membership.members.clone());
         if members.voters != Members::sole(me.0).voters {
             log.resign();
         }
-        let writer = Arc::new(Writer::new(dir.join(snapshot::NAME)));
+
+        // Start Raft, which replays the committed entries into the state machine.
+        let writer = Arc::new(SnapshotWriter::new(dir.join(snapshot::NAME)));
         let machine = Machine::new(
-            known,
+            stored_snapshot,
             Arc::clone(&writer),
-            Arc::clone(&matched),
+            Arc::clone(&match_indexes),
             log.level_mark.clone(),
         );
         let view = machine.watch();
-        let live = machine.live();
+        let is_live = machine.live_flag();
         let must_restart = machine.must_restart();
         let link = Arc::new(Link::new(
             lane,
             view.clone(),
             log.clone(),
-            Arc::clone(&matched),
+            Arc::clone(&match_indexes),
         ));
         let network = Network(Arc::clone(&link));
         let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine)
             .await
-            .map_err(ended)?;
-        live.store(true, Ordering::Relaxed);
-        if let Birth::Found(_) = birth
-            && !raft.is_initialized().await.map_err(ended)?
+            .map_err(raft_stopped)?;
+        is_live.store(true, Ordering::Relaxed);
+
+        if let StartMode::Found(_) = mode
+            && !raft.is_initialized().await.map_err(raft_stopped)?
         {
             raft.initialize(BTreeMap::from([(me.0, EmptyNode {})]))
                 .await
-                .map_err(ended)?;
+                .map_err(raft_stopped)?;
         }
-        let campaign = Mutex::new(ElectionTimer::new(
+
+        let election_timer = Mutex::new(ElectionTimer::new(
             me,
             time::millis(CONTROL_LEASE),
             Uptime::now().as_millis(),
-            draw(),
+            random_u64(),
         ));
         let inner = Arc::new(Inner {
             me,
             raft,
             log,
-            matched,
+            match_indexes,
             link,
             transfers: Mutex::default(),
             writer,
             copy: OnceLock::new(),
             view,
-            campaign,
+            election_timer,
             contact: Mutex::default(),
-            branch: tokio::sync::Mutex::default(),
+            branch_ballot: tokio::sync::Mutex::default(),
             histories: Mutex::default(),
             must_restart,
             vote_guard: Mutex::default(),
-            down: Mutex::default(),
-            places: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
+            down_since: Mutex::default(),
+            proposal_permits: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
             poison,
             closing: AtomicBool::new(false),
         });
-        // Without it this node would never stand for election again.
-        run(tasks::vital(
+
+        // The ticker is vital: without it this node would never stand for election again.
+        spawn_metered(tasks::vital(
             "campaigns",
-            ticker::keep(Arc::downgrade(&inner)),
-            end,
+            ticker::run(Arc::downgrade(&inner)),
+            exit_after_task_failure,
         ));
-        inner.settle().await?;
+
+        inner.wait_until_applied_if_sole_voter().await?;
         Ok((Self(inner), report))
     }
 
@@ -284,40 +309,43 @@ impl Group {
     pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
             .copy
-            .get_or_init(|| copy::Keeper::new(dir, cluster))
-            .follow(&self.0.view.borrow());
+            .get_or_init(|| copy::CopyWriter::new(dir, cluster))
+            .write_if_due(&self.0.view.borrow());
     }
 
-    /// Set this before any peer can reach the group.
+    /// Returns the holder of the callback for new format levels. Set the callback before any peer
+    /// can reach the group.
     pub fn level_mark(&self) -> &LevelMark {
         &self.0.log.level_mark
     }
 
-    /// Publishes each new state. It never goes back while the process runs.
+    /// Returns a receiver of each new state. The log position of the state never decreases while
+    /// the process runs.
     pub fn watch(&self) -> watch::Receiver<View> {
         self.0.view.clone()
     }
 
     /// How long ago this node was last in contact with a leader that holds a majority, and had
     /// everything committed at that time. `None` if it never was.
-    pub fn contact(&self) -> Option<Duration> {
-        self.0.contact()
+    pub fn contact_age(&self) -> Option<Duration> {
+        self.0.contact_age()
     }
 
-    /// The leader, if this node hears from one. It names itself only while a majority confirms it.
+    /// Returns the leader, if it is live. This node names itself only while a majority confirms it.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0
-            .leader()
-            .filter(|_| self.0.hears_leader())
-            .map(NodeId)
+        let leader = self.0.leader()?;
+        self.0.has_live_leader().then_some(NodeId(leader))
     }
 
     /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
-    pub fn lead(&self) -> Option<(Ballot, Duration)> {
-        let ballot = self.0.leads()?;
+    pub fn leadership(&self) -> Option<(Ballot, Duration)> {
+        let ballot = self.0.leader_ballot()?;
         let now = time::mono();
-        let held = self.0.matched.held_since(ballot, &self.0.members(), now)?;
-        Some((ballot, now.saturating_duration_since(held)))
+        let confirmed_at =
+            self.0
+                .match_indexes
+                .majority_confirmed_at(ballot, &self.0.members(), now)?;
+        Some((ballot, now.saturating_duration_since(confirmed_at)))
     }
 
     /// The voters that this node knows of. During a membership change, the new set.
@@ -334,7 +362,7 @@ impl Group {
     }
 
     /// Whether a node is a voter. During a membership change, both sets count.
-    pub fn votes(&self, node: NodeId) -> bool {
+    pub fn is_voter(&self, node: NodeId) -> bool {
         self.0
             .members()
             .nodes()
@@ -346,10 +374,10 @@ impl Group {
         self.0.status()
     }
 
-    /// Asks another node for its status. Recovery uses this to find a reachable node with a longer
-    /// log.
-    pub async fn status_of(&self, node: NodeId, within: Duration) -> Result<Status, LaneError> {
-        let Response::Status(status) = self.0.link.ask_status(node, within).await? else {
+    /// Requests the status of another node. Recovery uses this to find a reachable node with a
+    /// longer log.
+    pub async fn status_of(&self, node: NodeId, timeout: Duration) -> Result<Status, LaneError> {
+        let Response::Status(status) = self.0.link.request_status(node, timeout).await? else {
             return Err(LaneError::NoAnswer);
         };
         Ok(*status)
@@ -366,16 +394,16 @@ impl Group {
         self.0.link.throughput(node)
     }
 
-    /// A hint that the leader is gone, such as a reset connection. It lets an election start a
-    /// little sooner.
+    /// Reports a hint that the leader is gone, such as a reset connection. The hint lets an
+    /// election start a little sooner.
     pub fn leader_seems_gone(&self) {
-        self.0.campaign().leader_seems_gone();
+        self.0.election_timer().leader_seems_gone();
     }
 }
 
 impl Inner {
-    fn campaign(&self) -> MutexGuard<'_, ElectionTimer> {
-        self.campaign.lock()
+    fn election_timer(&self) -> MutexGuard<'_, ElectionTimer> {
+        self.election_timer.lock()
     }
 
     fn metrics(&self) -> Metrics {
@@ -396,52 +424,65 @@ impl Inner {
             .into()
     }
 
-    fn next(&self) -> u64 {
+    /// The index of the last applied entry plus one.
+    fn next_to_apply(&self) -> u64 {
         self.view.borrow().next
     }
 
     /// This node's ballot, if it is the leader.
-    fn leads(&self) -> Option<Ballot> {
+    fn leader_ballot(&self) -> Option<Ballot> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let leads = metrics.state == ServerState::Leader && metrics.vote.committed;
-        leads.then(|| metrics.vote.into())
+        let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed;
+        is_leader.then(|| metrics.vote.into())
     }
 
-    /// Waits until a sole voter has applied its whole log, all of which is committed.
-    async fn settle(&self) -> Result<(), JournalError> {
+    /// Waits until a sole voter has applied its whole log, all of which is committed. Any other
+    /// node returns at once.
+    async fn wait_until_applied_if_sole_voter(&self) -> Result<(), JournalError> {
         let membership =
-            |state: &State| Members::from(state.membership_state.effective().membership());
-        let members = self.raft.with_raft_state(membership).await.map_err(ended)?;
+            |state: &CoreState| Members::from(state.membership_state.effective().membership());
+        let members = self
+            .raft
+            .with_raft_state(membership)
+            .await
+            .map_err(raft_stopped)?;
         if members.voters != Members::sole(self.me.0).voters {
             return Ok(());
         }
+
         let last = self.log.last().map(|id| id.index);
-        let has_all = move |metrics: &Metrics| {
+        let has_applied_all = move |metrics: &Metrics| {
             metrics.state == ServerState::Leader && metrics.last_applied.map(|id| id.index) >= last
         };
         self.raft
             .wait(None)
-            .metrics(has_all, "a sole voter has its whole state")
+            .metrics(has_applied_all, "a sole voter has its whole state")
             .await
-            .map_err(ended)?;
+            .map_err(raft_stopped)?;
         Ok(())
     }
 
-    fn contact(&self) -> Option<Duration> {
+    /// See [`Group::contact_age`].
+    fn contact_age(&self) -> Option<Duration> {
         let now = time::mono();
-        let at = match self.leads() {
-            Some(ballot) => self.matched.held_since(ballot, &self.members(), now),
+        let confirmed_at = match self.leader_ballot() {
+            Some(ballot) => self
+                .match_indexes
+                .majority_confirmed_at(ballot, &self.members(), now),
             None => {
                 let mut contact = self.contact.lock();
-                let next = self.next();
-                if let Some((at, _)) = contact.when.take_if(|(_, needs)| *needs <= next) {
-                    contact.at = contact.at.max(Some(at));
+                let next = self.next_to_apply();
+                if let Some((contact_at, _)) =
+                    contact.pending.take_if(|(_, required)| *required <= next)
+                {
+                    contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
                 }
-                contact.at
+                contact.confirmed_at
             }
         };
-        at.map(|at| now.saturating_duration_since(at))
+
+        Some(now.saturating_duration_since(confirmed_at?))
     }
 
     fn status(&self) -> Status {
@@ -454,35 +495,46 @@ impl Inner {
             ServerState::Learner => Role::Learner,
             ServerState::Shutdown => Role::Ended,
         };
+
         let view = self.view.borrow().clone();
+        let last = self.log.last();
+        let members = metrics.membership_config.membership().into();
+        let leader = match metrics.current_leader {
+            Some(leader) if self.has_live_leader() => Some(leader),
+            Some(_) | None => None,
+        };
+
         Status {
             role,
             term: metrics.current_term,
-            last: self.log.last(),
+            last,
             next: view.next,
-            members: metrics.membership_config.membership().into(),
-            leader: metrics.current_leader.filter(|_| self.hears_leader()),
-            contact_ms: self.contact().map(time::millis),
+            members,
+            leader,
+            contact_ms: self.contact_age().map(time::millis),
             generation: view.state.generation,
         }
     }
 
     fn is_worth_waiting(&self, since: Instant) -> bool {
         since.elapsed() < CONTROL_CATCH_UP_MAX
-            && self.leads().is_none()
+            && self.leader_ballot().is_none()
             && self.transfers.lock().is_active()
     }
 
-    /// Waits until this node has applied everything before `next`. Returns false on timeout.
-    async fn shows(&self, next: u64, mut within: Duration) -> bool {
-        let began = time::mono();
+    /// Waits until this node has applied everything before `next`, and returns false on timeout.
+    /// The wait continues past the timeout while large entries are still arriving.
+    async fn wait_until_applied(&self, next: u64, mut timeout: Duration) -> bool {
+        let started_at = time::mono();
         let mut view = self.view.clone();
+
         loop {
-            match tokio::time::timeout(within, view.wait_for(|view| view.next >= next)).await {
+            match tokio::time::timeout(timeout, view.wait_for(|view| view.next >= next)).await {
                 Ok(waited) => return waited.is_ok(),
-                Err(_late) => within = CONTROL_HEARTBEAT,
+                Err(_elapsed) => timeout = CONTROL_HEARTBEAT,
             }
-            if !self.is_worth_waiting(began) {
+
+            if !self.is_worth_waiting(started_at) {
                 return false;
             }
         }
@@ -490,22 +542,26 @@ impl Inner {
 
     /// Starts a snapshot if the log has grown enough, and a write of the copy if that is outdated.
     fn snapshot_if_due(self: &Arc<Self>) {
-        if self.log.logged() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
-            self.log.begin_anew();
+        if self.log.logged_bytes() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
+            self.log.reset_logged_bytes();
             let group = Arc::clone(self);
             spawn("control snapshot", async move {
                 group.raft.trigger().snapshot().await
             });
-            // The log will soon no longer reach back to the old copy.
-            self.copy.get().inspect(|copy| copy.request());
+
+            // The purge after the snapshot may remove the entries that follow the old copy, so
+            // renew the copy too.
+            if let Some(copy) = self.copy.get() {
+                copy.request_write();
+            }
         }
 
         if let Some(copy) = self.copy.get() {
-            copy.follow(&self.view.borrow());
+            copy.write_if_due(&self.view.borrow());
         }
     }
 
-    fn last(&self) -> Option<Id> {
+    fn last(&self) -> Option<EntryId> {
         self.log.last()
     }
 
@@ -519,11 +575,11 @@ impl Inner {
         self.log.close();
     }
 
-    /// Asks openraft to shut down, without waiting.
+    /// Signals openraft to shut down, without waiting.
     fn stop(&self) {
         self.closing.store(true, Ordering::Relaxed);
         // The first poll sends the shutdown signal.
-        let _under_way = self.raft.shutdown().now_or_never();
+        let _shutdown = self.raft.shutdown().now_or_never();
     }
 }
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::lane::fragments::Outgoing;
+use crate::lane::fragments::OutgoingTransfers;
 use crate::log::Log;
 use crate::machine::View;
-use crate::match_index::Matched;
+use crate::match_index::MatchIndexes;
 use crate::message::{Request, RequestFrame, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
@@ -39,19 +39,19 @@ pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Se
 /// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach
 /// `Group::handle` on the peer, with the node id from the caller's certificate.
 pub trait RaftLane: Send + Sync + 'static {
-    fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_>;
+    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> Call<'_>;
 }
 
-/// A lane with no peers.
-pub struct Nobody;
+/// A lane without peers, on which every call fails.
+pub struct NoPeers;
 
-impl RaftLane for Nobody {
-    fn call(&self, _to: NodeId, _body: Vec<u8>, _within: Duration) -> Call<'_> {
+impl RaftLane for NoPeers {
+    fn call(&self, _to: NodeId, _body: Vec<u8>, _timeout: Duration) -> Call<'_> {
         Box::pin(std::future::ready(Err(LaneError::NotSent)))
     }
 }
 
-/// The time to allow for sending this many bytes to a peer.
+/// Returns the time to allow for sending this many bytes to a peer.
 pub(crate) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / CONTROL_THROUGHPUT_MIN)
 }
@@ -61,13 +61,14 @@ pub struct Link {
     lane: Arc<dyn RaftLane>,
     view: watch::Receiver<View>,
     log: Log,
-    matched: Arc<Matched>,
+    match_indexes: Arc<MatchIndexes>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
 }
 
+/// The state of the link to one peer.
 #[derive(Default)]
 struct PeerLink {
-    transfers: Outgoing,
+    transfers: OutgoingTransfers,
     /// The duration of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
     /// The ballot under which the peer has accepted this node's history.
@@ -79,52 +80,51 @@ impl Link {
         lane: Arc<dyn RaftLane>,
         view: watch::Receiver<View>,
         log: Log,
-        matched: Arc<Matched>,
+        match_indexes: Arc<MatchIndexes>,
     ) -> Self {
         Self {
             lane,
             view,
             log,
-            matched,
+            match_indexes,
             peers: Mutex::default(),
         }
     }
 
+    /// The cluster's generation in this node's applied state.
     pub fn generation(&self) -> u64 {
         self.view.borrow().state.generation
     }
 
-    /// The timeout begins when a large request has been transferred. An invalid response, or one
-    /// from an older generation, counts as `NoAnswer`.
-    pub async fn ask(
+    /// Sends a request and waits for its response. For a large request, the timeout begins after
+    /// the transfer. An invalid response counts as `NoAnswer`, and so does one from an older
+    /// generation unless it belongs to replication.
+    pub async fn send(
         &self,
         to: NodeId,
-        ask: Request,
-        within: Duration,
+        request: Request,
+        timeout: Duration,
     ) -> Result<Response, LaneError> {
-        self.call(
-            to,
-            RequestFrame {
-                generation: self.generation(),
-                ask,
-            },
-            within,
-        )
-        .await
+        let frame = RequestFrame {
+            generation: self.generation(),
+            ask: request,
+        };
+        self.call(to, frame, timeout).await
     }
 
-    /// A peer of a later generation responds too. A voter that has lost entries needs its term
-    /// before it can follow it.
-    pub async fn ask_status(&self, to: NodeId, within: Duration) -> Result<Response, LaneError> {
-        self.call(
-            to,
-            RequestFrame {
-                generation: u64::MAX,
-                ask: Request::Status,
-            },
-            within,
-        )
-        .await
+    /// Requests a peer's status. The request claims the highest generation, so that a peer of a
+    /// later generation responds too: a voter that has lost entries needs that peer's term before
+    /// it can follow it.
+    pub async fn request_status(
+        &self,
+        to: NodeId,
+        timeout: Duration,
+    ) -> Result<Response, LaneError> {
+        let frame = RequestFrame {
+            generation: u64::MAX,
+            ask: Request::Status,
+        };
+        self.call(to, frame, timeout).await
     }
 
     /// The bytes per second of the last large request to a peer, if that was recent.
@@ -132,6 +132,7 @@ impl Link {
         self.peers.lock().get(&to)?.transfers.throughput()
     }
 
+    /// The lineage of this node's log, including the entries that are not applied yet.
     pub(crate) fn lineage(&self) -> Lineage {
         let view = self.view.borrow().clone();
         self.log.lineage(&view.state, view.next)
@@ -142,7 +143,7 @@ impl Link {
     }
 
     /// Whether a peer knows the requests that release 0.6.0 has added.
-    pub(crate) fn is_up_to_date(&self, node: NodeId) -> bool {
+    pub(crate) fn supports_level_four(&self, node: NodeId) -> bool {
         self.view.borrow().state.understands(node, Level::FOUR)
     }
 
@@ -150,43 +151,48 @@ impl Link {
         &self,
         to: NodeId,
         request: RequestFrame,
-        mut within: Duration,
+        mut timeout: Duration,
     ) -> Result<Response, LaneError> {
         let mut body = request.seal();
+
+        // An older release cannot assemble fragments, so it gets the whole request and more time.
         if body.len() > fragments::FRAGMENT_BYTES {
-            if self.is_up_to_date(to) {
+            if self.supports_level_four(to) {
                 body = self.peer(to).transfers.send(&*self.lane, to, &body).await?;
             } else {
-                within += transfer_time(body.len());
+                timeout += transfer_time(body.len());
             }
         }
 
-        let reply = exchange(&*self.lane, to, body, within).await?;
+        let response = exchange(&*self.lane, to, body, timeout).await?;
+
         // Accept replication responses from an older generation, so that such a node can catch up.
-        let heeded = reply.generation >= self.generation()
+        let is_accepted = response.generation >= self.generation()
             || matches!(
-                reply.answer,
-                Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart
-            )
-            || matches!(
-                reply.answer,
-                Response::Heard | Response::NotIntroduced | Response::Diverged
+                response.answer,
+                Response::Appended(_)
+                    | Response::Piece(_)
+                    | Response::PieceFromStart
+                    | Response::Heard
+                    | Response::NotIntroduced
+                    | Response::Diverged
             );
-        if heeded {
-            Ok(reply.answer)
+        if is_accepted {
+            Ok(response.answer)
         } else {
             Err(LaneError::NoAnswer)
         }
     }
 }
 
+/// Sends an encoded request and decodes the response, without checking its generation.
 async fn exchange(
     lane: &dyn RaftLane,
     to: NodeId,
     body: Vec<u8>,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<ResponseFrame, LaneError> {
-    let call = tokio::time::timeout(within, lane.call(to, body, within));
+    let call = tokio::time::timeout(timeout, lane.call(to, body, timeout));
     let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
     ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)
 }

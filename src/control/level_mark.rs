@@ -6,19 +6,23 @@ use std::sync::{Arc, OnceLock};
 use ringfort_proto::control::format::Format;
 
 /// Records a format on disk. It blocks, but a cluster raises its level only once per release.
-pub type Mark = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;
+pub type MarkCallback = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;
 
-/// Clones share the callback.
+/// Holds the callback that records a new format level. Clones share the callback.
 #[derive(Clone, Default)]
-pub struct LevelMark(Arc<OnceLock<Mark>>);
+pub struct LevelMark(Arc<OnceLock<MarkCallback>>);
 
 impl LevelMark {
-    /// Only the first call has an effect.
-    pub fn set(&self, mark: Mark) {
+    /// Sets the callback. Only the first call has an effect.
+    pub fn set(&self, mark: MarkCallback) {
         let _already_set = self.0.set(mark);
     }
 
+    /// Runs the callback, if one is set. After an error the caller must not store the new level.
     pub(crate) fn before_storing(&self, format: &Format) -> io::Result<()> {
-        self.0.get().map_or(Ok(()), |mark| mark(format))
+        match self.0.get() {
+            Some(mark) => mark(format),
+            None => Ok(()),
+        }
     }
 }

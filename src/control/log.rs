@@ -26,8 +26,8 @@ use tokio::sync::oneshot;
 use crate::level_mark::LevelMark;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
-use crate::match_index::Matched;
-use crate::types::{Ballot, Id, Members, Types};
+use crate::match_index::MatchIndexes;
+use crate::types::{Ballot, EntryId, Members, Types};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::time::Uptime;
 use ringfort_proto::control::State;
@@ -43,8 +43,9 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// Bytes of entries per request, so that a node on a slow line shows progress every second.
-const CONTROL_LINES_BYTES: usize = 64 * 1024;
+/// The limit on the bytes of entries in one append request. It is small, so that a node on a slow
+/// link makes progress every second.
+const CONTROL_APPEND_BYTES_MAX: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
 const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
 
@@ -54,12 +55,18 @@ pub const SIZES: Sizes = Sizes {
     segment: FIRST_SEGMENT_BYTES,
 };
 
-/// Records where the journal's groups begin.
-struct Behind(Arc<Mutex<LogCache>>);
+/// Records in the cache where each group of the journal begins. A group is the set of records that
+/// the journal writes with one sync.
+struct GroupTracker(Arc<Mutex<LogCache>>);
 
-impl writer::Follower for Behind {
-    fn committed(&mut self, _records: Vec<writer::RecordBytes>, last: Sequence, behind: Position) {
-        lock(&self.0).group_ended(last, behind);
+impl writer::Follower for GroupTracker {
+    fn committed(
+        &mut self,
+        _records: Vec<writer::RecordBytes>,
+        last: Sequence,
+        group_end: Position,
+    ) {
+        lock(&self.0).record_group(last, group_end);
     }
 
     fn refused(&mut self, _records: &[writer::RecordBytes], _last: Sequence) {
@@ -67,24 +74,24 @@ impl writer::Follower for Behind {
     }
 }
 
-fn lock(kept: &Mutex<LogCache>) -> MutexGuard<'_, LogCache> {
-    kept.lock()
+fn lock(cache: &Mutex<LogCache>) -> MutexGuard<'_, LogCache> {
+    cache.lock()
 }
 
-/// Clones share the log.
+/// The Raft log: a journal on disk, and its entries in memory. Clones share the log.
 #[derive(Clone)]
 pub struct Log {
     journal: Arc<Journal<FsDisk>>,
-    kept: Arc<Mutex<LogCache>>,
-    matched: Arc<Matched>,
+    cache: Arc<Mutex<LogCache>>,
+    match_indexes: Arc<MatchIndexes>,
     /// When the current write began, as [`Uptime`] plus one, or 0 if there is none.
     writing_since: Arc<AtomicU64>,
     pub(crate) level_mark: LevelMark,
 }
 
-type Failed = StorageError<u64>;
+type RaftStorageError = StorageError<u64>;
 
-fn failed(error: impl std::error::Error + 'static) -> Failed {
+fn write_error(error: impl std::error::Error + 'static) -> RaftStorageError {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
@@ -93,27 +100,30 @@ impl Log {
     /// not decode is corruption.
     pub fn open(
         dir: &Path,
-        birth: Option<Birth>,
-        snapshot: Option<Id>,
-        matched: Arc<Matched>,
+        identity: Option<Birth>,
+        snapshot: Option<EntryId>,
+        match_indexes: Arc<MatchIndexes>,
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
+        // Replay the journal into the cache.
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
-        let mut kept = LogCache::after(snapshot);
-        let (log, report) = recovery::open(disk, SIZES, birth, &mut |records, behind| {
-            kept.replay(records, behind)
+        let mut cache = LogCache::after(snapshot);
+        let (log, report) = recovery::open(disk, SIZES, identity, &mut |records, group_end| {
+            cache.replay(records, group_end)
         })?;
-        kept.settle()?;
-        kept.opened_at(log.position());
-        let kept = Arc::new(Mutex::new(kept));
-        let journal = Journal::spawn("control", log, Behind(Arc::clone(&kept)), on_poison)
+        cache.finish_replay()?;
+        cache.opened_at(log.position());
+
+        let cache = Arc::new(Mutex::new(cache));
+        let journal = Journal::spawn("control", log, GroupTracker(Arc::clone(&cache)), on_poison)
             .map_err(JournalError::io("starting a thread"))?;
+
         let writing_since = Arc::new(AtomicU64::new(0));
         Ok((
             Self {
                 journal: Arc::new(journal),
-                kept,
-                matched,
+                cache,
+                match_indexes,
                 writing_since,
                 level_mark: LevelMark::default(),
             },
@@ -121,32 +131,32 @@ impl Log {
         ))
     }
 
-    pub fn last(&self) -> Option<Id> {
-        lock(&self.kept).last()
+    /// The last entry in the log, or the last purged entry if the log is empty.
+    pub fn last(&self) -> Option<EntryId> {
+        lock(&self.cache).last()
     }
 
     /// The last entry known to be committed.
-    pub fn committed(&self) -> Option<Id> {
-        lock(&self.kept).committed
+    pub fn committed(&self) -> Option<EntryId> {
+        lock(&self.cache).committed
     }
 
     /// See [`LogCache::lineage`].
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
-        lock(&self.kept).lineage(state, applied)
+        lock(&self.cache).lineage(state, applied)
     }
 
     /// This node's last vote.
     pub fn ballot(&self) -> Option<Ballot> {
-        lock(&self.kept).ballot
+        lock(&self.cache).ballot
     }
 
     /// Makes a former leader win a new election before it leads again. Its journal may have been
     /// rolled back, so in its old term it could reuse the indexes of entries that it has lost.
     pub fn resign(&self) {
-        if let Some(ballot) = lock(&self.kept)
-            .ballot
-            .as_mut()
-            .filter(|ballot| self.matched.is_of(ballot.node))
+        let mut cache = lock(&self.cache);
+        if let Some(ballot) = &mut cache.ballot
+            && self.match_indexes.is_this_node(ballot.node)
         {
             ballot.committed = false;
         }
@@ -154,30 +164,32 @@ impl Log {
 
     /// The latest membership in the retained entries, if they have one.
     pub fn members(&self) -> Option<Members> {
-        lock(&self.kept).members().cloned()
+        lock(&self.cache).members().cloned()
     }
 
+    /// The number of the journal's last durable group.
     pub fn durable_group(&self) -> u64 {
         self.journal.durable_group()
     }
 
-    /// Bytes of records since the last snapshot, or since [`Log::begin_anew`].
-    pub fn logged(&self) -> u64 {
-        lock(&self.kept).logged
+    /// Bytes of records since the last snapshot, or since [`Log::reset_logged_bytes`].
+    pub fn logged_bytes(&self) -> u64 {
+        lock(&self.cache).logged_bytes
     }
 
     /// Bytes of the entries that are not known to be committed.
     pub fn uncommitted_bytes(&self) -> usize {
-        let kept = lock(&self.kept);
-        kept.bytes_after(kept.committed)
+        let cache = lock(&self.cache);
+        cache.bytes_after(cache.committed)
     }
 
-    pub fn begin_anew(&self) {
-        lock(&self.kept).logged = 0;
+    /// Restarts the count of [`Log::logged_bytes`]. Call it when a snapshot is triggered.
+    pub fn reset_logged_bytes(&self) {
+        lock(&self.cache).logged_bytes = 0;
     }
 
     /// How long the current write has been waiting for the disk.
-    pub fn stalled(&self) -> Duration {
+    pub fn stalled_for(&self) -> Duration {
         match self.writing_since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             since => Uptime::from_millis(since - 1).elapsed(),
@@ -197,10 +209,10 @@ impl Log {
 
     /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the
     /// journal is closed.
-    pub async fn has_room(&self, len: usize) -> Option<bool> {
+    pub async fn reserve_space(&self, len: usize) -> Option<bool> {
         // Leave room for a commit record and a mark.
-        const AROUND: usize = 4096;
-        self.journal.reserve(len + AROUND).await.ok()
+        const OVERHEAD_BYTES: usize = 4096;
+        self.journal.reserve(len + OVERHEAD_BYTES).await.ok()
     }
 
     /// Flushes pending writes and closes cleanly. Blocks.
@@ -213,13 +225,14 @@ impl Log {
         clippy::result_large_err,
         reason = "openraft's traits return this error"
     )]
-    async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
+    async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
         self.writing_since
             .store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
-        lock(&self.kept).logged += records
+        lock(&self.cache).logged_bytes += records
             .iter()
             .map(|record| record.len() as u64)
             .sum::<u64>();
+
         let written = self.write_all(records).await;
         self.writing_since.store(0, Ordering::Relaxed);
         written
@@ -229,30 +242,37 @@ impl Log {
         clippy::result_large_err,
         reason = "openraft's traits return this error"
     )]
-    async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
+    async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
         let mut sequences = Vec::with_capacity(records.len());
-        // Resume at the first refused record, because all later ones are refused with it.
+
+        // After a refusal, resume at the first refused record, because the journal refuses all
+        // later ones with it.
         while sequences.len() < records.len() {
-            let mut under_way = Vec::new();
+            // Submit as many records as the journal accepts.
+            let mut submitted = Vec::new();
             for record in records.iter().skip(sequences.len()) {
-                let (ack, acked) = oneshot::channel();
+                let (ack, ack_receiver) = oneshot::channel();
                 match self.journal.submit(record.as_slice(), ack) {
-                    Ok(sequence) => under_way.push((sequence, acked)),
+                    Ok(sequence) => submitted.push((sequence, ack_receiver)),
                     Err(NotSubmitted::Busy) => break,
                     Err(error @ (NotSubmitted::TooLarge { .. } | NotSubmitted::Closed)) => {
-                        return Err(failed(error));
+                        return Err(write_error(error));
                     }
                 }
             }
-            let mut refused = under_way.is_empty();
-            for (sequence, acked) in under_way {
-                match acked.await.unwrap_or(Err(NotCommitted::Unknown)) {
+
+            // Wait until they are durable. A full disk, or a journal that was too busy to accept
+            // any record, means a pause before the next attempt.
+            let mut must_retry = submitted.is_empty();
+            for (sequence, ack_receiver) in submitted {
+                match ack_receiver.await.unwrap_or(Err(NotCommitted::Unknown)) {
                     Ok(()) => sequences.push(sequence),
-                    Err(NotCommitted::NoSpace) => refused = true,
-                    Err(error @ NotCommitted::Unknown) => return Err(failed(error)),
+                    Err(NotCommitted::NoSpace) => must_retry = true,
+                    Err(error @ NotCommitted::Unknown) => return Err(write_error(error)),
                 }
             }
-            if refused {
+
+            if must_retry {
                 tokio::time::sleep(CONTROL_SPACE_RETRY).await;
             }
         }
@@ -264,28 +284,28 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<Types>>, Failed> {
-        Ok(lock(&self.kept).entries(range, usize::MAX))
+    ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
+        Ok(lock(&self.cache).entries(range, usize::MAX))
     }
 
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry<Types>>, Failed> {
-        Ok(lock(&self.kept).entries(start..end, CONTROL_LINES_BYTES))
+    ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
+        Ok(lock(&self.cache).entries(start..end, CONTROL_APPEND_BYTES_MAX))
     }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, Failed> {
-        let kept = lock(&self.kept);
-        let last_purged_log_id = kept.purged.map(Into::into);
+    async fn get_log_state(&mut self) -> Result<LogState<Types>, RaftStorageError> {
+        let cache = lock(&self.cache);
+        let last_purged_log_id = cache.purged.map(Into::into);
         Ok(LogState {
             last_purged_log_id,
-            last_log_id: kept.last().map(Into::into),
+            last_log_id: cache.last().map(Into::into),
         })
     }
 
@@ -293,32 +313,38 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), Failed> {
+    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let ballot = Ballot::from(*vote);
         self.write(vec![Record::Ballot(ballot).seal()]).await?;
-        lock(&self.kept).ballot = Some(ballot);
+        lock(&self.cache).ballot = Some(ballot);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, Failed> {
-        Ok(lock(&self.kept).ballot.map(Into::into))
+    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
+        Ok(lock(&self.cache).ballot.map(Into::into))
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> Result<(), Failed> {
-        let Some(committed) = committed.map(Id::from) else {
+    async fn save_committed(
+        &mut self,
+        committed: Option<LogId<u64>>,
+    ) -> Result<(), RaftStorageError> {
+        let Some(committed) = committed.map(EntryId::from) else {
             return Ok(());
         };
+
+        // Verify openraft's commit index against our own table of match indexes.
         {
-            let mut kept = lock(&self.kept);
-            let last = kept.last().map(|id| id.index);
-            if let Err(breach) = self
-                .matched
-                .check(committed, last, kept.ballot, kept.members())
+            let mut cache = lock(&self.cache);
+            let last = cache.last().map(|id| id.index);
+            if let Err(violation) =
+                self.match_indexes
+                    .check_commit(committed, last, cache.ballot, cache.members())
             {
-                return Err(failed(io::Error::other(breach)));
+                return Err(write_error(io::Error::other(violation)));
             }
-            kept.committed = Some(committed);
+            cache.committed = Some(committed);
         }
+
         let (ack, _not_waited_for) = oneshot::channel();
         match self
             .journal
@@ -333,36 +359,46 @@ impl RaftLogStorage<Types> for Log {
         }
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, Failed> {
-        Ok(lock(&self.kept).committed.map(Into::into))
+    async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, RaftStorageError> {
+        Ok(lock(&self.cache).committed.map(Into::into))
     }
 
-    /// openraft does nothing else until the callback runs, so this waits until the entries are
-    /// durable and calls it directly.
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), Failed>
+    /// openraft does nothing else until the callback runs, so this method waits until the entries
+    /// are durable and then runs the callback itself.
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<Types>,
+    ) -> Result<(), RaftStorageError>
     where
         I: IntoIterator<Item = Entry<Types>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
+
+        // A higher format level must be recorded before an entry of that level reaches the disk.
         for entry in &entries {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
                 && let Some(format) = command.raises_to()
             {
-                self.level_mark.before_storing(format).map_err(failed)?;
+                self.level_mark
+                    .before_storing(format)
+                    .map_err(write_error)?;
             }
         }
+
         let records: Vec<_> = entries
             .iter()
             .map(|entry| Record::Line(entry.into()).seal())
             .collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first = entries.first().map(|entry| entry.log_id.index);
-        lock(&self.kept).append(entries.into_iter().zip(sizes));
+        lock(&self.cache).append(entries.into_iter().zip(sizes));
+
         match self.write(records).await {
             Ok(sequences) => {
                 if let Some(first) = first {
-                    lock(&self.kept).placed(first, &sequences);
+                    lock(&self.cache).set_sequences(first, &sequences);
                 }
                 callback.log_io_completed(Ok(()));
                 Ok(())
@@ -374,31 +410,35 @@ impl RaftLogStorage<Types> for Log {
         }
     }
 
-    async fn truncate(&mut self, since: LogId<u64>) -> Result<(), Failed> {
-        lock(&self.kept).truncate(since.index);
+    async fn truncate(&mut self, since: LogId<u64>) -> Result<(), RaftStorageError> {
+        lock(&self.cache).truncate(since.index);
         self.write(vec![Record::Truncate { since: since.index }.seal()])
             .await
             .map(drop)
     }
 
-    async fn purge(&mut self, upto: LogId<u64>) -> Result<(), Failed> {
+    async fn purge(&mut self, upto: LogId<u64>) -> Result<(), RaftStorageError> {
         // A received snapshot must be on disk before the entries that it replaces are removed.
-        self.matched
-            .snapshot_holds(upto.index)
+        self.match_indexes
+            .wait_for_snapshot(upto.index)
             .await
-            .map_err(failed)?;
+            .map_err(write_error)?;
+
         let base = {
-            let mut kept = lock(&self.kept);
-            kept.purge(upto.into());
+            let mut cache = lock(&self.cache);
+            cache.purge(upto.into());
             Base {
                 purged: upto.into(),
-                ballot: kept.ballot,
-                committed: kept.committed,
+                ballot: cache.ballot,
+                committed: cache.committed,
             }
         };
+
+        // Once the base record is durable, the journal may drop what precedes the oldest position
+        // that a replay needs.
         let sequences = self.write(vec![Record::Base(base).seal()]).await?;
-        if let Some(proven) = lock(&self.kept).oldest_needed(&sequences) {
-            self.journal.prove(proven);
+        if let Some(position) = lock(&self.cache).oldest_needed(&sequences) {
+            self.journal.prove(position);
         }
         Ok(())
     }

@@ -20,14 +20,14 @@ use tokio::sync::watch;
 
 use crate::fork::Fork;
 use crate::level_mark::LevelMark;
-use crate::match_index::Matched;
+use crate::match_index::MatchIndexes;
 use crate::snapshot;
-use crate::snapshot::Writer;
-use crate::types::{Id, MembershipEntry, Outcome, Types};
+use crate::snapshot::SnapshotWriter;
+use crate::types::{ApplyResult, EntryId, MembershipEntry, Types};
 use ringfort_proto::access::audit;
 use ringfort_proto::control::State;
 
-type Failed = StorageError<u64>;
+type RaftStorageError = StorageError<u64>;
 
 /// A state and its position in the log.
 #[derive(Debug, Clone, Default)]
@@ -35,12 +35,17 @@ pub struct View {
     /// The index of the last applied entry plus one, or 0.
     pub next: u64,
     pub state: Arc<State>,
-    pub(crate) last: Option<Id>,
+    /// The last applied entry.
+    pub(crate) last: Option<EntryId>,
     pub(crate) membership: MembershipEntry,
 }
 
 impl View {
-    pub(crate) fn new(last: Option<Id>, membership: MembershipEntry, state: Arc<State>) -> Self {
+    pub(crate) fn new(
+        last: Option<EntryId>,
+        membership: MembershipEntry,
+        state: Arc<State>,
+    ) -> Self {
         Self {
             next: last.map_or(0, |id| id.index + 1),
             state,
@@ -50,37 +55,45 @@ impl View {
     }
 }
 
+/// The state machine that openraft drives.
 pub struct Machine {
-    applied: Option<Id>,
+    applied: Option<EntryId>,
     membership: MembershipEntry,
     view: watch::Sender<View>,
-    writer: Arc<Writer>,
-    matched: Arc<Matched>,
+    writer: Arc<SnapshotWriter>,
+    match_indexes: Arc<MatchIndexes>,
     level_mark: LevelMark,
-    /// False while entries from before the restart are replayed.
-    live: Arc<AtomicBool>,
+    /// This flag is false while entries from before the restart are replayed, so that their audit
+    /// entries are not logged again.
+    is_live: Arc<AtomicBool>,
     must_restart: watch::Sender<bool>,
 }
 
 impl Machine {
+    /// Creates a state machine that starts from the snapshot `initial`.
     pub fn new(
-        from: snapshot::Snapshot,
-        writer: Arc<Writer>,
-        matched: Arc<Matched>,
+        initial: snapshot::Snapshot,
+        writer: Arc<SnapshotWriter>,
+        match_indexes: Arc<MatchIndexes>,
         level_mark: LevelMark,
     ) -> Self {
-        matched.snapshot_is(from.last.map(|id| id.index));
-        matched.set_members(from.membership.members.clone());
-        let view = View::new(from.last, from.membership.clone(), Arc::new(from.state));
+        match_indexes.record_snapshot(initial.last.map(|id| id.index));
+        match_indexes.set_members(initial.membership.members.clone());
+
+        let view = View::new(
+            initial.last,
+            initial.membership.clone(),
+            Arc::new(initial.state),
+        );
         let (view, _) = watch::channel(view);
         Self {
-            applied: from.last,
-            membership: from.membership,
+            applied: initial.last,
+            membership: initial.membership,
             view,
             writer,
-            matched,
+            match_indexes,
             level_mark,
-            live: Arc::default(),
+            is_live: Arc::default(),
             must_restart: watch::Sender::new(false),
         }
     }
@@ -89,12 +102,13 @@ impl Machine {
         self.view.subscribe()
     }
 
-    /// Set this flag once replay has finished.
-    pub fn live(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.live)
+    /// Returns the flag that the caller must set once the replay has finished.
+    pub fn live_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_live)
     }
 
-    /// Turns true when the machine has stored the snapshot of another history, and has stopped.
+    /// Returns a flag that becomes true when the state machine has stored the snapshot of another
+    /// history, and has stopped.
     pub fn must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
@@ -103,13 +117,14 @@ impl Machine {
         Arc::clone(&self.view.borrow().state)
     }
 
-    fn show(&self, state: Arc<State>) {
+    fn publish(&self, state: Arc<State>) {
         self.view
             .send_replace(View::new(self.applied, self.membership.clone(), state));
     }
 
-    fn apply_one(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> Outcome {
+    fn apply_entry(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> ApplyResult {
         self.applied = Some(entry.log_id.into());
+
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
@@ -117,35 +132,36 @@ impl Machine {
                     id: self.applied,
                     members: (&membership).into(),
                 };
-                self.matched.set_members(self.membership.members.clone());
+                self.match_indexes
+                    .set_members(self.membership.members.clone());
                 Arc::make_mut(state).add_to_history(entry.log_id.index, None);
                 None
             }
             EntryPayload::Normal(command) => {
-                // The new state shares the parts that the command does not change.
-                let heads = [Chain::All, Chain::Sessions]
+                let previous_heads = [Chain::All, Chain::Sessions]
                     .map(|chain| (chain, state.audit_chain(chain).head().seq));
-                let outcome = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
-                if self.live.load(Ordering::Relaxed) {
-                    for (chain, head) in heads {
-                        state
-                            .audit_chain(chain)
-                            .entries()
-                            .next_back()
-                            .filter(|entry| entry.seq > head)
-                            .into_iter()
-                            .for_each(log);
+
+                // The new state shares the parts that the command does not change.
+                let result = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
+
+                if self.is_live.load(Ordering::Relaxed) {
+                    for (chain, previous_head) in previous_heads {
+                        if let Some(newest) = state.audit_chain(chain).entries().next_back()
+                            && newest.seq > previous_head
+                        {
+                            log_audit_entry(newest);
+                        }
                     }
                 }
-                Some(outcome)
+                Some(result)
             }
         }
     }
 }
 
-/// Logs an audit entry, because the log may keep it longer than the audit does. All texts are
-/// quoted, so it takes one line.
-fn log(entry: &audit::Entry) {
+/// Writes an audit entry to the node's log, which may keep it longer than the audit does. All texts
+/// are quoted, so the entry takes one line.
+fn log_audit_entry(entry: &audit::Entry) {
     let audit::Entry {
         seq,
         by,
@@ -157,18 +173,19 @@ fn log(entry: &audit::Entry) {
     tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
 }
 
-/// A snapshot's metadata for openraft. Fails if the membership is invalid.
-pub fn meta(
-    last: Option<Id>,
+/// Builds a snapshot's metadata for openraft. Fails if the membership is invalid.
+pub fn snapshot_meta(
+    last: Option<EntryId>,
     membership: &MembershipEntry,
-) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
+) -> Result<SnapshotMeta<u64, EmptyNode>, RaftStorageError> {
     let last_membership = membership
-        .stored()
-        .ok_or_else(|| unreadable("it names no group"))?;
-    let snapshot_id = last.map_or_else(
-        || "none".to_owned(),
-        |id| format!("{}-{}-{}", id.term, id.node, id.index),
-    );
+        .to_stored_membership()
+        .ok_or_else(|| read_error("it names no group"))?;
+    let snapshot_id = match last {
+        Some(id) => format!("{}-{}-{}", id.term, id.node, id.index),
+        None => "none".to_owned(),
+    };
+
     Ok(SnapshotMeta {
         last_log_id: last.map(Into::into),
         last_membership,
@@ -176,39 +193,41 @@ pub fn meta(
     })
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Failed {
+fn read_error(error: impl std::fmt::Display) -> RaftStorageError {
     StorageIOError::read_snapshot(None, AnyError::error(error)).into()
 }
 
-fn unwritable(error: impl std::fmt::Display) -> Failed {
+fn write_error(error: impl std::fmt::Display) -> RaftStorageError {
     StorageIOError::write_snapshot(None, AnyError::error(error)).into()
 }
 
-fn current(writer: &Writer) -> Result<Option<Snapshot<Types>>, Failed> {
-    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(unreadable)? else {
+/// Reads the snapshot on disk, if there is one. Blocks.
+fn read_current(writer: &SnapshotWriter) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
+    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(read_error)? else {
         return Ok(None);
     };
-    let known = snapshot::decode(&bytes).map_err(unreadable)?;
+
+    let stored = snapshot::decode(&bytes).map_err(read_error)?;
     Ok(Some(Snapshot {
-        meta: meta(known.last, &known.membership)?,
+        meta: snapshot_meta(stored.last, &stored.membership)?,
         snapshot: Box::new(Cursor::new(bytes)),
     }))
 }
 
 impl RaftStateMachine<Types> for Machine {
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), Failed> {
+    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), RaftStorageError> {
         let stored = self
             .membership
-            .stored()
-            .ok_or_else(|| unreadable("it names no group"))?;
+            .to_stored_membership()
+            .ok_or_else(|| read_error("it names no group"))?;
         Ok((self.applied.map(Into::into), stored))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, Failed>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, RaftStorageError>
     where
         I: IntoIterator<Item = Entry<Types>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -216,24 +235,25 @@ impl RaftStateMachine<Types> for Machine {
         let mut state = self.state();
         let outcomes = entries
             .into_iter()
-            .map(|entry| self.apply_one(&mut state, entry))
+            .map(|entry| self.apply_entry(&mut state, entry))
             .collect();
-        self.show(state);
+
+        self.publish(state);
         Ok(outcomes)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder {
             last: self.applied,
             membership: self.membership.clone(),
             state: self.state(),
             writer: Arc::clone(&self.writer),
-            matched: Arc::clone(&self.matched),
+            match_indexes: Arc::clone(&self.match_indexes),
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, Failed> {
-        self.matched.snapshot_comes();
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, RaftStorageError> {
+        self.match_indexes.record_snapshot_incoming();
         Ok(Box::new(Cursor::new(Vec::new())))
     }
 
@@ -241,107 +261,124 @@ impl RaftStateMachine<Types> for Machine {
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), RaftStorageError> {
         let installed = self.install(meta, snapshot.into_inner()).await;
         if installed.is_err() {
-            self.matched.snapshot_failed();
+            self.match_indexes.record_snapshot_failure();
         }
         installed
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, Failed> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
         let writer = Arc::clone(&self.writer);
-        blocking::run(move || current(&writer))
+        blocking::run(move || read_current(&writer))
             .await
-            .map_err(unreadable)?
+            .map_err(read_error)?
     }
 }
 
 impl Machine {
+    /// Stores a snapshot from the leader, and replaces the state with it. If the snapshot belongs
+    /// to another history and local buckets must be dropped, this never returns, and the node must
+    /// restart.
     async fn install(
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,
         bytes: Vec<u8>,
-    ) -> Result<(), Failed> {
-        let sent = snapshot::decode(&bytes).map_err(unwritable)?;
-        if sent.last != meta.last_log_id.map(Into::into)
-            || sent.membership != MembershipEntry::from(&meta.last_membership)
+    ) -> Result<(), RaftStorageError> {
+        let received = snapshot::decode(&bytes).map_err(write_error)?;
+        if received.last != meta.last_log_id.map(Into::into)
+            || received.membership != MembershipEntry::from(&meta.last_membership)
         {
-            return Err(unwritable("it is not what its leader said of it"));
-        }
-        if let Some(format) = &sent.state.sections.format {
-            self.level_mark.before_storing(format).map_err(unwritable)?;
+            return Err(write_error("it is not what its leader said of it"));
         }
 
+        if let Some(format) = &received.state.sections.format {
+            self.level_mark
+                .before_storing(format)
+                .map_err(write_error)?;
+        }
+
+        // The fork file is written before the snapshot, so that a start with the new state always
+        // knows which buckets to drop.
         let applied = self.view.borrow().next;
-        let first_bucket = self.state().first_bucket_to_drop(applied, &sent.state);
-        if let Some((first_bucket, dir)) =
-            first_bucket.zip(self.writer.path().parent().map(Path::to_owned))
+        let first_bucket = self.state().first_bucket_to_drop(applied, &received.state);
+        let dir = self.writer.path().parent().map(Path::to_owned);
+        if let Some(first_bucket) = first_bucket
+            && let Some(dir) = dir
         {
             let fork = Fork {
-                generation: sent.state.generation,
+                generation: received.state.generation,
                 first_bucket,
             };
             blocking::run(move || fork.write(&dir))
                 .await
-                .map_err(unwritable)?
-                .map_err(unwritable)?;
+                .map_err(write_error)?
+                .map_err(write_error)?;
         }
-        write(&self.writer, sent.last, move || bytes)
+
+        write_snapshot_file(&self.writer, received.last, move || bytes)
             .await
-            .map_err(unwritable)?;
+            .map_err(write_error)?;
         if first_bucket.is_some() {
-            // Under the new state, the data on this disk would appear in other buckets.
+            // The new state must not be published: under it, the data on this disk would appear in
+            // other buckets.
             self.must_restart.send_replace(true);
             return std::future::pending().await;
         }
 
-        self.applied = sent.last;
-        self.matched.snapshot_is(sent.last.map(|id| id.index));
-        self.matched.set_members(sent.membership.members.clone());
-        self.membership = sent.membership;
-        self.show(Arc::new(sent.state));
+        self.applied = received.last;
+        self.match_indexes
+            .record_snapshot(received.last.map(|id| id.index));
+        self.match_indexes
+            .set_members(received.membership.members.clone());
+        self.membership = received.membership;
+        self.publish(Arc::new(received.state));
         Ok(())
     }
 }
 
-async fn write(
-    writer: &Writer,
-    last: Option<Id>,
+async fn write_snapshot_file(
+    writer: &SnapshotWriter,
+    last: Option<EntryId>,
     bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> io::Result<()> {
     writer.begin(last, bytes)?.await.map_err(io::Error::other)?
 }
 
 /// Writes a snapshot of one state.
-pub struct Builder {
-    last: Option<Id>,
+pub struct SnapshotBuilder {
+    last: Option<EntryId>,
     membership: MembershipEntry,
     state: Arc<State>,
-    writer: Arc<Writer>,
-    matched: Arc<Matched>,
+    writer: Arc<SnapshotWriter>,
+    match_indexes: Arc<MatchIndexes>,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    /// Best effort: a failure only leaves the log longer, and the previous snapshot is returned.
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, Failed> {
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    /// A failed write only leaves the log longer, so it is logged and the previous snapshot is
+    /// returned.
+    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, RaftStorageError> {
         let last = self.last;
         let membership = self.membership.clone();
         let state = Arc::clone(&self.state);
-        let written = write(&self.writer, last, move || {
+        let written = write_snapshot_file(&self.writer, last, move || {
             snapshot::encode(last, &membership, &state)
         })
         .await;
         match written {
-            Ok(()) => self.matched.snapshot_is(self.last.map(|id| id.index)),
+            Ok(()) => self
+                .match_indexes
+                .record_snapshot(self.last.map(|id| id.index)),
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),
         }
+
         let writer = Arc::clone(&self.writer);
-        let current = blocking::run(move || current(&writer))
+        let stored = blocking::run(move || read_current(&writer))
             .await
-            .map_err(unreadable)??;
-        Ok(match current {
-            Some(current) => current,
+            .map_err(read_error)??;
+        Ok(match stored {
+            Some(stored) => stored,
             None => Snapshot {
                 meta: SnapshotMeta::default(),
                 snapshot: Box::new(Cursor::new(Vec::new())),

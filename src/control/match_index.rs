@@ -1,5 +1,7 @@
-//! Tracks the match index of each voter, from responses before openraft sees them. No entry commits
-//! unless a majority in this table has it. Also tracks how far the snapshot on disk reaches.
+//! Tracks the match index of each voter, which is the last entry that it is known to have. The
+//! table is filled from responses before openraft sees them, and serves as an independent check: no
+//! entry commits unless a majority in this table has it. This module also tracks which entries the
+//! snapshot on disk covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,76 +10,79 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::types::{Ballot, Id, Members};
+use crate::types::{Ballot, EntryId, Members};
 
-pub struct Matched {
+/// The replication progress that the log, the state machine and the network share.
+pub struct MatchIndexes {
     me: u64,
-    table: Mutex<Table>,
-    snapshot: watch::Sender<Reach>,
+    table: Mutex<MatchTable>,
+    snapshot: watch::Sender<SnapshotProgress>,
 }
 
 #[derive(Default)]
-struct Table {
+struct MatchTable {
+    /// The ballot under which the responses in this table were received.
     ballot: Option<Ballot>,
     /// The index of the last entry that each node is known to have.
-    nodes: BTreeMap<u64, u64>,
-    /// When the last request that each node answered was sent.
-    heard: BTreeMap<u64, Instant>,
+    indexes: BTreeMap<u64, u64>,
+    /// For each node, the send time of the latest request to which it responded.
+    last_acked: BTreeMap<u64, Instant>,
     /// The applied membership.
     members: Members,
 }
 
-/// How far the snapshot on disk reaches.
+/// The state of the snapshot on disk, and of one that a leader sends.
 #[derive(Debug, Clone, Copy, Default)]
-struct Reach {
-    /// The index of its last entry plus one, or 0 if there is no snapshot.
+struct SnapshotProgress {
+    /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
     next: u64,
-    /// A leader has begun to send a snapshot since the start. From then on a purge waits for the
-    /// snapshot on disk, because openraft may request the purge before the snapshot is installed.
+    /// Whether a leader has begun to send a snapshot since the start. From then on a purge waits
+    /// for the snapshot on disk, because openraft may request the purge before the snapshot is
+    /// installed.
     received: bool,
-    /// A received snapshot could not be written.
+    /// Whether a received snapshot could not be installed.
     failed: bool,
 }
 
-impl Matched {
+impl MatchIndexes {
     pub fn new(me: u64) -> Self {
         Self {
             me,
             table: Mutex::default(),
-            snapshot: watch::Sender::new(Reach::default()),
+            snapshot: watch::Sender::new(SnapshotProgress::default()),
         }
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, MatchTable> {
         self.table.lock()
     }
 
     /// Whether `node` is this node.
-    pub fn is_of(&self, node: u64) -> bool {
+    pub fn is_this_node(&self, node: u64) -> bool {
         self.me == node
     }
 
-    /// Records that `node` answered a request sent at `asked` under this ballot, and has all
-    /// entries up to `last`.
-    pub fn has(&self, ballot: Ballot, node: u64, last: Option<u64>, asked: Instant) {
+    /// Records that `node` responded to a request that was sent at `sent_at` under this ballot, and
+    /// that it has all entries up to `last`.
+    pub fn record_response(&self, ballot: Ballot, node: u64, last: Option<u64>, sent_at: Instant) {
         let mut table = self.table();
         // A response may arrive after this node has been elected again.
         if table.ballot.is_some_and(|known| known.term > ballot.term) {
             return;
         }
+
         if table.ballot != Some(ballot) {
             table.ballot = Some(ballot);
-            table.nodes.clear();
-            table.heard.clear();
+            table.indexes.clear();
+            table.last_acked.clear();
         }
-        table
-            .heard
-            .entry(node)
-            .and_modify(|known| *known = asked.max(*known))
-            .or_insert(asked);
+
+        // Responses may arrive out of order, so neither value may decrease.
+        let last_acked = table.last_acked.entry(node).or_insert(sent_at);
+        *last_acked = sent_at.max(*last_acked);
         if let Some(last) = last {
-            let known = table.nodes.entry(node).or_default();
-            *known = last.max(*known);
+            let match_index = table.indexes.entry(node).or_default();
+            *match_index = last.max(*match_index);
         }
     }
 
@@ -86,12 +91,12 @@ impl Matched {
         self.table().members = members;
     }
 
-    /// Checks that a majority has an entry that is about to be committed. Only the leader can
-    /// check. `own` is its last index, and `members` the latest membership in its log. The error
-    /// explains the count.
-    pub fn check(
+    /// Checks that a majority has an entry that is about to be committed. Only the leader can check
+    /// this, so it passes on other nodes. `own` is this node's last index, and `members` the latest
+    /// membership in its log. The error lists the match indexes.
+    pub fn check_commit(
         &self,
-        committed: Id,
+        committed: EntryId,
         own: Option<u64>,
         ballot: Option<Ballot>,
         members: Option<&Members>,
@@ -99,76 +104,90 @@ impl Matched {
         if !ballot.is_some_and(|ballot| ballot.committed && ballot.node == self.me) {
             return Ok(());
         }
+
         let table = self.table();
         let members = members.unwrap_or(&table.members);
-        let known = |node: &u64| {
-            if table.ballot == ballot {
-                table.nodes.get(node).copied()
+        let has_entry = |node: u64| {
+            let match_index = if node == self.me {
+                own
+            } else if table.ballot == ballot {
+                table.indexes.get(&node).copied()
             } else {
                 None
-            }
+            };
+            match_index.is_some_and(|index| index >= committed.index)
         };
-        let has = |node: u64| {
-            let last = if node == self.me { own } else { known(&node) };
-            last.is_some_and(|last| last >= committed.index)
-        };
-        if members.voters.is_empty() || members.is_majority(has) {
+        if members.voters.is_empty() || members.is_majority(has_entry) {
             return Ok(());
         }
+
         let index = committed.index;
         let voters = &members.voters;
         Err(format!(
             "entry {index} counts as committed, but of voters {voters:?} only these have it: {own:?} {:?}",
-            table.nodes
+            table.indexes
         ))
     }
 
-    /// When a majority last confirmed this ballot, measured by when the requests were sent. `None`
-    /// if that is unknown.
-    pub fn held_since(&self, ballot: Ballot, members: &Members, now: Instant) -> Option<Instant> {
+    /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The time
+    /// is that at which the requests were sent, so it is a lower bound.
+    pub fn majority_confirmed_at(
+        &self,
+        ballot: Ballot,
+        members: &Members,
+        now: Instant,
+    ) -> Option<Instant> {
         let table = self.table();
-        let heard = |node: u64| {
+        let acked_at = |node: u64| {
             if node == self.me {
-                return Some(now);
+                Some(now)
+            } else if table.ballot == Some(ballot) {
+                table.last_acked.get(&node).copied()
+            } else {
+                None
             }
-            table
-                .heard
-                .get(&node)
-                .copied()
-                .filter(|_| table.ballot == Some(ballot))
         };
-        let majority_of = |set: &BTreeSet<u64>| {
-            let mut times: Vec<_> = set.iter().filter_map(|node| heard(*node)).collect();
+
+        // With the newest time first, the middle one is the latest that a majority has reached.
+        let majority_acked_at = |set: &BTreeSet<u64>| {
+            let mut times: Vec<_> = set.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(set.len() / 2).copied()
         };
-        members.voters.iter().map(majority_of).min()?
+
+        // Every voter set must confirm. `None` sorts first, so a set without a majority decides.
+        members.voters.iter().map(majority_acked_at).min()?
     }
 
     /// Records the last index of the snapshot on disk.
-    pub fn snapshot_is(&self, last: Option<u64>) {
+    pub fn record_snapshot(&self, last: Option<u64>) {
         let next = last.map_or(0, |last| last + 1);
         self.snapshot
-            .send_modify(|reach| reach.next = next.max(reach.next));
+            .send_modify(|progress| progress.next = next.max(progress.next));
     }
 
     /// Records that a leader has begun to send a snapshot.
-    pub fn snapshot_comes(&self) {
-        self.snapshot.send_modify(|reach| reach.received = true);
+    pub fn record_snapshot_incoming(&self) {
+        self.snapshot
+            .send_modify(|progress| progress.received = true);
     }
 
-    pub fn snapshot_failed(&self) {
-        self.snapshot.send_modify(|reach| reach.failed = true);
+    /// Records that a received snapshot could not be installed, which fails a waiting purge.
+    pub fn record_snapshot_failure(&self) {
+        self.snapshot.send_modify(|progress| progress.failed = true);
     }
 
     /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could
     /// not be written.
-    pub async fn snapshot_holds(&self, upto: u64) -> io::Result<()> {
+    pub async fn wait_for_snapshot(&self, upto: u64) -> io::Result<()> {
         let mut watch = self.snapshot.subscribe();
-        let holds = |reach: &Reach| !reach.received || reach.next > upto;
-        let held = watch.wait_for(|reach| reach.failed || holds(reach)).await;
-        match held {
-            Ok(reach) if !holds(&reach) => Err(io::Error::other(
+        let may_purge = |progress: &SnapshotProgress| !progress.received || progress.next > upto;
+        let result = watch
+            .wait_for(|progress| progress.failed || may_purge(progress))
+            .await;
+
+        match result {
+            Ok(progress) if !may_purge(&progress) => Err(io::Error::other(
                 "the snapshot of the leader could not be written",
             )),
             Ok(_) | Err(_) => Ok(()),
@@ -180,8 +199,8 @@ impl Matched {
 mod tests {
     use std::time::Duration;
 
-    use super::Matched;
-    use crate::types::{Ballot, Id, Members};
+    use super::MatchIndexes;
+    use crate::types::{Ballot, EntryId, Members};
     use ringfort_base::time;
 
     const LEAD: Ballot = Ballot {
@@ -190,8 +209,8 @@ mod tests {
         committed: true,
     };
 
-    fn id(index: u64) -> Id {
-        Id {
+    fn id(index: u64) -> EntryId {
+        EntryId {
             term: 3,
             node: 1,
             index,
@@ -207,27 +226,28 @@ mod tests {
 
     #[test]
     fn a_commit_that_no_majority_bears_out_is_a_breach() {
-        let matched = Matched::new(1);
-        let check =
-            |index, own, ballot| matched.check(id(index), Some(own), Some(ballot), Some(&three()));
+        let match_indexes = MatchIndexes::new(1);
+        let check = |index, own, ballot| {
+            match_indexes.check_commit(id(index), Some(own), Some(ballot), Some(&three()))
+        };
         let breach = check(5, 5, LEAD).unwrap_err();
         assert!(
             breach.contains("entry 5") && breach.contains("{1, 2, 3}"),
             "{breach}"
         );
-        matched.has(LEAD, 4, Some(9), time::mono());
-        matched.has(LEAD, 2, Some(4), time::mono());
+        match_indexes.record_response(LEAD, 4, Some(9), time::mono());
+        match_indexes.record_response(LEAD, 2, Some(4), time::mono());
         assert!(
             check(5, 5, LEAD).is_err() && check(4, 5, LEAD).is_ok(),
             "a learner does not count"
         );
-        matched.has(LEAD, 2, Some(5), time::mono());
-        matched.has(LEAD, 2, Some(3), time::mono());
+        match_indexes.record_response(LEAD, 2, Some(5), time::mono());
+        match_indexes.record_response(LEAD, 2, Some(3), time::mono());
         assert!(
             check(5, 5, LEAD).is_ok(),
             "a late answer takes nothing back"
         );
-        matched.has(Ballot { term: 2, ..LEAD }, 3, Some(1), time::mono());
+        match_indexes.record_response(Ballot { term: 2, ..LEAD }, 3, Some(1), time::mono());
         assert!(
             check(5, 5, LEAD).is_ok(),
             "nor does one to an earlier ballot"
@@ -245,20 +265,20 @@ mod tests {
             voters: vec![[1, 2, 3].into(), [1, 4, 5].into()],
             learners: [].into(),
         };
-        let check = |index| matched.check(id(index), Some(9), Some(LEAD), Some(&both));
+        let check = |index| match_indexes.check_commit(id(index), Some(9), Some(LEAD), Some(&both));
         assert!(check(5).is_ok() && check(6).is_err());
     }
 
     #[test]
     fn a_lead_is_held_since_the_questions_began_that_a_majority_answered() {
-        let matched = Matched::new(1);
+        let match_indexes = MatchIndexes::new(1);
         let now = time::mono();
         let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap();
-        let held = |members: &Members| matched.held_since(LEAD, members, now);
+        let held = |members: &Members| match_indexes.majority_confirmed_at(LEAD, members, now);
         assert_eq!((held(&Members::sole(1)), held(&three())), (Some(now), None));
-        matched.has(LEAD, 2, None, ago(50));
-        matched.has(LEAD, 3, None, ago(10));
-        matched.has(LEAD, 3, None, ago(20));
+        match_indexes.record_response(LEAD, 2, None, ago(50));
+        match_indexes.record_response(LEAD, 3, None, ago(10));
+        match_indexes.record_response(LEAD, 3, None, ago(20));
         assert_eq!(held(&three()), Some(ago(10)));
         let both = Members {
             voters: vec![[1, 2, 3].into(), [2, 3].into()],
@@ -266,27 +286,31 @@ mod tests {
         };
         assert_eq!(held(&both), Some(ago(50)), "two of two");
         assert_eq!(
-            matched.held_since(Ballot { term: 4, ..LEAD }, &three(), now),
+            match_indexes.majority_confirmed_at(Ballot { term: 4, ..LEAD }, &three(), now),
             None
         );
     }
 
     #[tokio::test]
     async fn what_a_sent_snapshot_replaces_stays_until_that_is_on_disk() {
-        let matched = Matched::new(1);
-        matched.snapshot_holds(7).await.unwrap();
-        matched.snapshot_comes();
-        let waits =
-            |upto| tokio::time::timeout(Duration::from_millis(1), matched.snapshot_holds(upto));
+        let match_indexes = MatchIndexes::new(1);
+        match_indexes.wait_for_snapshot(7).await.unwrap();
+        match_indexes.record_snapshot_incoming();
+        let waits = |upto| {
+            tokio::time::timeout(
+                Duration::from_millis(1),
+                match_indexes.wait_for_snapshot(upto),
+            )
+        };
         assert!(waits(7).await.is_err());
-        matched.snapshot_is(Some(7));
+        match_indexes.record_snapshot(Some(7));
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
-        matched.snapshot_comes();
+        match_indexes.record_snapshot_incoming();
         assert!(waits(7).await.is_ok() && waits(8).await.is_err());
         // A local snapshot does not stand in for the incoming one.
-        matched.snapshot_is(Some(5));
+        match_indexes.record_snapshot(Some(5));
         assert!(waits(7).await.is_ok() && waits(8).await.is_err());
-        matched.snapshot_failed();
+        match_indexes.record_snapshot_failure();
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
         assert!(waits(8).await.is_ok_and(|held| held.is_err()));
     }

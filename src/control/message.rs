@@ -1,9 +1,10 @@
-//! Defines the requests and responses of the control lane. Each is versioned and bounded. Each
-//! carries the cluster's generation, so messages from before a recovery no longer count.
+//! Defines the requests and responses of the control lane. Each message is versioned and limited in
+//! size. It also carries the cluster's generation, so that a node can reject messages from before a
+//! recovery.
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
+use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
@@ -11,13 +12,16 @@ use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{Applied, Refused};
 
 /// The size limit of a message: a snapshot chunk or the largest command, plus framing.
-pub(crate) const CONTROL_WORD_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A new variant does not change the format.
+/// The wire format. A new variant does not change it.
 const VERSION: u8 = 2;
-pub const QUESTION: &[u8] = b"control question";
-pub const ANSWER: &[u8] = b"control answer";
+/// The codec context of a request. It differs from that of a response, so that neither decodes as
+/// the other.
+pub const REQUEST_CONTEXT: &[u8] = b"control question";
+pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
 
+/// A request as it is sent over the lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFrame {
     /// The cluster's generation, as the sender knows it.
@@ -25,45 +29,51 @@ pub struct RequestFrame {
     pub ask: Request,
 }
 
-/// Variants are appended, never reordered.
+/// A request to another node of the group. Variants are encoded by position, so append new ones and
+/// never reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
+    /// Requests the receiver's vote in an election.
     Vote {
         /// The candidate and its term.
         ballot: Ballot,
         /// The candidate's last entry.
-        last: Option<Id>,
+        last: Option<EntryId>,
     },
     /// Appends entries. A heartbeat has none.
     Append {
         ballot: Ballot,
-        before: Option<Id>,
-        lines: Vec<Line>,
-        committed: Option<Id>,
+        /// The entry that precedes the new ones in the leader's log.
+        before: Option<EntryId>,
+        /// The entries to append.
+        lines: Vec<LogEntry>,
+        /// The last entry that the leader has committed.
+        committed: Option<EntryId>,
     },
     /// A chunk of a snapshot.
     Piece {
         ballot: Ballot,
         /// The last entry in the snapshot.
-        last: Option<Id>,
-        /// The last membership in it.
+        last: Option<EntryId>,
+        /// The last membership in the snapshot.
         membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
-        /// This is the last chunk.
+        /// Whether this is the last chunk.
         done: bool,
     },
-    /// A command to commit. It is never forwarded again.
+    /// Forwards an encoded command to the leader. The receiver never forwards it again.
     Propose(Blob),
-    /// The pre-vote: asks whether the receiver still hears from a leader.
+    /// The pre-vote: checks whether the receiver still has a live leader.
     HearLeader {
         /// The sender's last entry.
-        last: Option<Id>,
+        last: Option<EntryId>,
     },
-    /// Asks for the commit index, freshly confirmed by a majority.
+    /// Requests the commit index, after a majority has confirmed the leader again.
     ReadIndex,
-    /// Asks when the leader last heard from a majority, and for its commit index.
+    /// Requests the leader's commit index and the age of its last contact with a majority.
     Contact,
+    /// Requests the receiver's [`Status`].
     Status,
     /// A heartbeat from a leader whose disk is slow.
     StillLeads(Ballot),
@@ -77,19 +87,16 @@ pub enum Request {
         offset: u32,
         bytes: Blob,
     },
-    /// Stands for the request that the fragments of this transfer make up.
-    Assembled {
-        transfer: u64,
-    },
+    /// Makes the receiver handle the request that it has assembled from the fragments of this
+    /// transfer.
+    Assembled { transfer: u64 },
     /// Precedes a leader's entries, so that the receiver can check that they continue its history.
-    Introduce {
-        ballot: Ballot,
-        lineage: Lineage,
-    },
+    Introduce { ballot: Ballot, lineage: Lineage },
     /// Asks how the receiver's history relates to the sender's.
     Compare(Lineage),
 }
 
+/// A response as it is sent over the lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
     /// The cluster's generation, as the responder knows it.
@@ -97,7 +104,8 @@ pub struct ResponseFrame {
     pub answer: Response,
 }
 
-/// Variants are appended, never reordered.
+/// The response to a [`Request`]. Variants are encoded by position, so append new ones and never
+/// reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     Vote {
@@ -105,26 +113,27 @@ pub enum Response {
         ballot: Ballot,
         granted: bool,
         /// The responder's last entry.
-        last: Option<Id>,
+        last: Option<EntryId>,
     },
     Appended(Appended),
-    /// To [`Request::Piece`]: the responder's current vote.
+    /// Responds to [`Request::Piece`] with the responder's current vote.
     Piece(Ballot),
-    /// To [`Request::Piece`]: the transfer must restart.
+    /// The leader must send the snapshot again from its first chunk.
     PieceFromStart,
     Proposed(Proposed),
-    /// To [`Request::HearLeader`]: whether the responder hears no leader and would vote for the
+    /// Whether the pre-vote is granted: the responder has no live leader, and would vote for the
     /// sender.
     HearNone(bool),
     /// The commit index plus one.
     ReadIndex(u64),
     Contact {
-        /// Milliseconds since the leader heard from a majority.
+        /// Milliseconds since a majority last confirmed the leader.
         age_ms: u64,
         /// The commit index plus one.
         next: u64,
     },
     Status(Box<Status>),
+    /// Acknowledges a request that has no other result.
     Heard,
     /// The sender's generation is outdated.
     Over,
@@ -133,28 +142,32 @@ pub enum Response {
     HasLostVote(bool),
     /// The leader must send [`Request::Introduce`] first.
     NotIntroduced,
-    /// To [`Request::Introduce`]: the responder has applied entries that the leader lacks.
+    /// Rejects [`Request::Introduce`], because the responder has applied entries that the leader
+    /// lacks.
     Diverged,
     Compared(Box<Comparison>),
 }
 
+/// The responder's history and buckets, in response to [`Request::Compare`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
     pub lineage: Lineage,
-    /// The responder's buckets that it has created since the histories forked, if they did.
+    /// The buckets that the responder has created since the histories forked, if they did.
     pub own_buckets: Vec<String>,
-    /// The names and ids of all its buckets. The requester's history may have removed or replaced
-    /// some.
+    /// The names and ids of all the responder's buckets. The requester's history may have removed
+    /// or replaced some.
     pub buckets: Vec<(String, BucketId)>,
-    /// Its last audit entry, as a phrase.
+    /// A description of the responder's last audit entry.
     pub last_change: String,
 }
 
+/// The result of [`Request::Append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
+    /// All entries of the request are durable.
     All,
     /// The entries are durable up to this one.
-    UpTo(Option<Id>),
+    UpTo(Option<EntryId>),
     /// The preceding entry is missing.
     Conflict,
     /// The responder has a higher vote.
@@ -164,8 +177,8 @@ pub enum Appended {
 /// The outcome of a command. After anything but `Done` and `Unknown`, nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposed {
-    /// It is committed, or changes nothing. It is visible on a node that has applied all entries
-    /// before `next`.
+    /// The command is committed, or changes nothing. Its effect is visible on a node that has
+    /// applied all entries before `next`.
     Done {
         applied: Applied,
         next: u64,
@@ -174,7 +187,7 @@ pub enum Proposed {
     NoSpace,
     NotLeader,
     Unavailable(String),
-    /// It was logged, and is not known to be committed.
+    /// The command may be in the log, but is not known to be committed.
     Unknown,
 }
 
@@ -182,6 +195,7 @@ pub enum Proposed {
 pub enum Role {
     Leader,
     Candidate,
+    /// A follower that is a voter.
     Voter,
     Learner,
     /// Raft has stopped, and the process is about to exit.
@@ -189,7 +203,7 @@ pub enum Role {
 }
 
 impl Role {
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Candidate => "candidate",
@@ -200,44 +214,47 @@ impl Role {
     }
 }
 
+/// A node's report of its Raft state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub role: Role,
-    /// The term of its last vote.
+    /// The term of the node's last vote.
     pub term: u64,
-    /// Its last entry.
-    pub last: Option<Id>,
-    /// The index of its last applied entry plus one.
+    /// The last entry in the node's log.
+    pub last: Option<EntryId>,
+    /// The index of the node's last applied entry plus one.
     pub next: u64,
     pub members: Members,
     pub leader: Option<u64>,
-    /// Milliseconds since it had contact with a leader that holds a majority.
+    /// Milliseconds since the node had contact with a leader that holds a majority.
     pub contact_ms: Option<u64>,
     pub generation: u64,
 }
 
 impl RequestFrame {
     pub fn seal(&self) -> Vec<u8> {
-        codec::seal(VERSION, QUESTION, self)
+        codec::seal(VERSION, REQUEST_CONTEXT, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
-        bounded(bytes).and_then(|bytes| codec::unseal(VERSION, QUESTION, bytes).ok())
+        if bytes.len() > CONTROL_MESSAGE_BYTES_MAX {
+            return None;
+        }
+        codec::unseal(VERSION, REQUEST_CONTEXT, bytes).ok()
     }
 }
 
 impl ResponseFrame {
     pub fn seal(&self) -> Vec<u8> {
-        codec::seal(VERSION, ANSWER, self)
+        codec::seal(VERSION, RESPONSE_CONTEXT, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
-        bounded(bytes).and_then(|bytes| codec::unseal(VERSION, ANSWER, bytes).ok())
+        if bytes.len() > CONTROL_MESSAGE_BYTES_MAX {
+            return None;
+        }
+        codec::unseal(VERSION, RESPONSE_CONTEXT, bytes).ok()
     }
-}
-
-fn bounded(bytes: &[u8]) -> Option<&[u8]> {
-    (bytes.len() <= CONTROL_WORD_BYTES_MAX).then_some(bytes)
 }

@@ -2,7 +2,7 @@
 //! only voter after its group lost the majority. [`salvage`] deals with damaged files.
 //!
 //! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No
-//! other log reaches that far. So every other node takes the whole snapshot and mixes in none of
+//! other log reaches that far, so every other node installs the whole snapshot and keeps none of
 //! its own entries.
 
 use std::fs;
@@ -16,7 +16,7 @@ use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
 use crate::message::{Comparison, Request, RequestFrame, Response, ResponseFrame, Status};
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
+use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
@@ -33,10 +33,10 @@ use ringfort_store::journal::{JournalError, Report, recovery, superblock};
 pub mod salvage;
 
 /// How far the new group's index jumps ahead: further than any log will reach.
-const AHEAD: u64 = 1 << 40;
-/// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen
-/// many more elections.
-const TERMS_AHEAD: u64 = 1 << 20;
+const INDEX_JUMP: u64 = 1 << 40;
+/// How far the new group's term jumps ahead. Raft orders entries by term first, and other nodes
+/// may have seen many more elections.
+const TERM_JUMP: u64 = 1 << 20;
 
 /// What the rest of a data directory shows about lost entries.
 #[derive(Default)]
@@ -46,11 +46,13 @@ pub struct Evidence {
     pub format: Option<Format>,
 }
 
+/// Reads the [`Evidence`] from the node's data.
 pub type FindEvidence<'a> = dyn Fn() -> std::io::Result<Evidence> + 'a;
 
-struct Found {
+/// The content of an undamaged control directory.
+struct ControlFiles {
     snapshot: Snapshot,
-    kept: LogCache,
+    cache: LogCache,
     superblock: superblock::Superblock,
     report: Report,
 }
@@ -58,8 +60,8 @@ struct Found {
 /// An empty file that marks a control directory as older than the node's data.
 const OUTDATED: &str = "OUTDATED";
 
-/// Records that the data has ids which this directory has not issued, so that the doctor repairs
-/// it.
+/// Records that the node's data has ids which this directory has not issued, so that the doctor
+/// repairs the directory.
 pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
     data_dir::write_whole(&dir.join(OUTDATED), &[])
 }
@@ -70,7 +72,9 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
         .map_err(JournalError::io("reading the control directory"))
 }
 
-fn look(dir: &Path) -> Result<Found, JournalError> {
+/// Reads the control directory without changing it. Fails with `Corrupt` if it is damaged, or older
+/// than the node's data or the copy of the control state.
+fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason =
             "it is older than the stored data, which has buckets that it does not know".to_owned();
@@ -80,92 +84,102 @@ fn look(dir: &Path) -> Result<Found, JournalError> {
         });
     }
 
-    // The copy first, because on a running node it could overtake a journal that was read earlier.
+    // Read the copy first, because on a running node it could overtake a journal that was read
+    // earlier.
     let disk = FsDisk::new(dir.to_owned());
-    let copied = recovery::owner(&disk)?.and_then(|(cluster, _)| copy::read(dir, cluster)?.last);
+    let last_in_copy = match recovery::owner(&disk)? {
+        Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last),
+        None => None,
+    };
 
     let snapshot = snapshot::read(dir)?;
-    let mut kept = LogCache::after(snapshot.last);
-    let (superblock, report) =
-        recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
-    kept.settle()?;
+    let mut cache = LogCache::after(snapshot.last);
+    let (superblock, report) = recovery::examine(&disk, &mut |records, group_end| {
+        cache.replay(records, group_end)
+    })?;
+    cache.finish_replay()?;
 
-    let found = Found {
+    let files = ControlFiles {
         snapshot,
-        kept,
+        cache,
         superblock,
         report,
     };
-    match copied.filter(|copied| found.last().is_none_or(|last| last.index < copied.index)) {
-        Some(copied) => Err(JournalError::Corrupt {
+
+    // The copy holds only applied entries, so a log that ends before it has lost some.
+    if let Some(last_in_copy) = last_in_copy
+        && files
+            .last()
+            .is_none_or(|last| last.index < last_in_copy.index)
+    {
+        return Err(JournalError::Corrupt {
             place: "the control directory".to_owned(),
             reason: format!(
                 "it ends before entry {}, which this node has applied",
-                copied.index
+                last_in_copy.index
             ),
-        }),
-        None => Ok(found),
+        });
     }
+    Ok(files)
 }
 
-impl Found {
-    /// The state after all entries, including uncommitted ones, because a survivor cannot tell
-    /// which were committed.
+impl ControlFiles {
+    /// Returns the state after all entries. It includes those not known to be committed, because a
+    /// survivor cannot determine whether they were.
     fn state(&self) -> State {
         let mut current = self.snapshot.clone();
-        for entry in self
-            .kept
-            .entries(current.last.map_or(0, |id| id.index + 1).., usize::MAX)
-        {
-            salvage::apply(&mut current, &Line::from(&entry));
+        let next_index = current.last.map_or(0, |id| id.index + 1);
+        for entry in self.cache.entries(next_index.., usize::MAX) {
+            salvage::apply(&mut current, &LogEntry::from(&entry));
         }
         current.state
     }
 
-    fn last(&self) -> Option<Id> {
-        self.kept.last().max(self.snapshot.last)
+    fn last(&self) -> Option<EntryId> {
+        self.cache.last().max(self.snapshot.last)
     }
 }
 
 /// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is
 /// corruption.
 pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
-    let found = look(dir)?;
-    Ok((found.state(), found.report))
+    let files = read_files(dir)?;
+    Ok((files.state(), files.report))
 }
 
 /// A survivor's log position and state, for comparison with other survivors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
-    pub last: Option<Id>,
+pub struct SurvivorState {
+    pub last: Option<EntryId>,
     /// The last entry known to be committed. Later ones may be too.
-    pub committed: Option<Id>,
+    pub committed: Option<EntryId>,
     pub members: Members,
     /// The state after the last entry.
     pub state: State,
     pub lineage: Lineage,
 }
 
-/// Reads the journal in `dir` like [`examine`].
-pub fn known(dir: &Path) -> Result<Known, JournalError> {
-    let found = look(dir)?;
-    let members = found
-        .kept
+/// Reads the log position and state in `dir`. Like [`examine`], it changes nothing.
+pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
+    let files = read_files(dir)?;
+    let members = files
+        .cache
         .members()
-        .unwrap_or(&found.snapshot.membership.members)
+        .unwrap_or(&files.snapshot.membership.members)
         .clone();
-    let committed = found.kept.committed.max(found.snapshot.last);
+    let committed = files.cache.committed.max(files.snapshot.last);
 
-    let state = found.state();
-    let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
+    let state = files.state();
+    let next = |id: Option<EntryId>| id.map_or(0, |id| id.index + 1);
     let history = History::clone(&state.sections.history);
     let lineage = Lineage {
         history,
         applied: next(committed),
-        end: next(found.last()),
+        end: next(files.last()),
     };
-    Ok(Known {
-        last: found.last(),
+
+    Ok(SurvivorState {
+        last: files.last(),
         committed,
         members,
         state,
@@ -181,24 +195,25 @@ pub enum PeerStatus {
     Later,
 }
 
-/// Asks a peer for its status on behalf of a stopped node. An unexpected response counts as
+/// Requests a peer's status on behalf of a stopped node. An unexpected response counts as
 /// `NoAnswer`.
-pub async fn ask(
+pub async fn request_status(
     lane: &dyn RaftLane,
     to: NodeId,
     generation: u64,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<PeerStatus, LaneError> {
-    let question = RequestFrame {
+    let request = RequestFrame {
         generation,
         ask: Request::Status,
-    }
-    .seal();
-    let reply = ResponseFrame::unseal(&lane.call(to, question, within).await?)
-        .ok_or(LaneError::NoAnswer)?;
-    match reply.answer {
+    };
+    let body = request.seal();
+    let bytes = lane.call(to, body, timeout).await?;
+    let response = ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)?;
+
+    match response.answer {
         Response::Over => Ok(PeerStatus::Later),
-        _ if reply.generation > generation => Ok(PeerStatus::Later),
+        _ if response.generation > generation => Ok(PeerStatus::Later),
         Response::Status(status) => Ok(PeerStatus::Status(status)),
         Response::Vote { .. }
         | Response::Appended(_)
@@ -217,40 +232,34 @@ pub async fn ask(
     }
 }
 
-/// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can
-/// only prevent a recovery.
+/// Whether a peer confirms that it has lost its vote. A peer that does not confirm it counts as a
+/// voter, which is safe because that can only prevent a recovery.
 pub async fn confirms_lost_vote(
     lane: &dyn RaftLane,
     to: NodeId,
     generation: u64,
-    within: Duration,
+    timeout: Duration,
 ) -> bool {
-    call(
-        lane,
-        to,
-        RequestFrame {
-            generation,
-            ask: Request::HasLostVote,
-        },
-        within,
-    )
-    .await
-        == Some(Response::HasLostVote(true))
+    let request = RequestFrame {
+        generation,
+        ask: Request::HasLostVote,
+    };
+    call(lane, to, request, timeout).await == Some(Response::HasLostVote(true))
 }
 
-/// Compares a peer's history with that of a stopped node. `None` if the peer does not respond, or
-/// runs an older release.
+/// Compares a peer's history with that of a stopped node. Returns `None` if the peer does not
+/// respond, or runs an older release.
 pub async fn compare(
     lane: &dyn RaftLane,
     to: NodeId,
-    known: &Known,
-    within: Duration,
+    survivor: &SurvivorState,
+    timeout: Duration,
 ) -> Option<Comparison> {
     let request = RequestFrame {
-        generation: known.state.generation,
-        ask: Request::Compare(known.lineage.clone()),
+        generation: survivor.state.generation,
+        ask: Request::Compare(survivor.lineage.clone()),
     };
-    let Response::Compared(comparison) = call(lane, to, request, within).await? else {
+    let Response::Compared(comparison) = call(lane, to, request, timeout).await? else {
         return None;
     };
     Some(*comparison)
@@ -260,26 +269,30 @@ async fn call(
     lane: &dyn RaftLane,
     to: NodeId,
     request: RequestFrame,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<Response> {
-    Some(ResponseFrame::unseal(&lane.call(to, request.seal(), within).await.ok()?)?.answer)
+    let bytes = lane.call(to, request.seal(), timeout).await.ok()?;
+    let frame = ResponseFrame::unseal(&bytes)?;
+    Some(frame.answer)
 }
 
 /// Makes this node the only voter of its group, with all its entries, after the majority is
 /// permanently lost. The old directory is moved to `aside`. Nothing changes before the last step.
 ///
-/// The caller must first check that no reachable voter knows more, and call [`finish_earlier`].
+/// The caller must first check that no reachable voter knows more, and call
+/// [`finish_interrupted_replace`].
 pub fn recover(
     dir: &Path,
     aside: &Path,
     me: NodeId,
     recovery: Recovery,
 ) -> Result<(), JournalError> {
-    let found = look(dir)?;
-    let mut state = found.state();
+    let files = read_files(dir)?;
+    let mut state = files.state();
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
-    // A node that has more entries than this one thus sees a fork.
-    state.add_to_history(found.last().map_or(0, |id| id.index + 1), Some(tag));
+
+    // Begin a new branch of the history, so that a node with more entries detects the fork.
+    state.add_to_history(files.last().map_or(0, |id| id.index + 1), Some(tag));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
             doing: "recovering the control group",
@@ -287,19 +300,14 @@ pub fn recover(
         });
     }
 
-    let before = found.superblock;
-    let birth = Birth {
-        cluster: before.cluster,
+    let identity = Birth {
+        cluster: files.superblock.cluster,
         node: me,
-        generation: before.generation + 1,
+        generation: files.superblock.generation + 1,
         tag,
     };
-    replace(
-        dir,
-        aside,
-        birth,
-        &new_group(me, found.last(), found.kept.ballot, state),
-    )
+    let start = new_group(me, files.last(), files.cache.ballot, state);
+    replace(dir, aside, identity, &start)
 }
 
 /// Replaces a damaged control directory, and returns a description of each loss. A single node
@@ -311,31 +319,41 @@ pub fn accept_loss(
     dir: &Path,
     aside: &Path,
     me: NodeId,
-    birth: Birth,
+    identity: Birth,
     find_evidence: &FindEvidence<'_>,
 ) -> Result<Vec<String>, JournalError> {
-    if finish_earlier(dir)? {
-        return Ok(salvage::recorded_losses(&examine(dir)?.0));
+    if finish_interrupted_replace(dir)? {
+        let (state, _) = examine(dir)?;
+        return Ok(salvage::recorded_losses(&state));
     }
 
-    let remains = salvage::Remains::read(dir, Birth { node: me, ..birth })?;
-    match remains.for_member()? {
-        Some(start) => remains.rejoin(aside, &start).map(|()| Vec::new()),
-        None => remains.repair_alone(aside, find_evidence),
+    let damaged = salvage::DamagedDirectory::read(
+        dir,
+        Birth {
+            node: me,
+            ..identity
+        },
+    )?;
+    match damaged.member_snapshot()? {
+        Some(start) => {
+            damaged.rejoin(aside, &start)?;
+            Ok(Vec::new())
+        }
+        None => damaged.repair_alone(aside, find_evidence),
     }
 }
 
-/// The start of a group whose only voter is `me`.
-fn new_group(me: NodeId, last: Option<Id>, ballot: Option<Ballot>, state: State) -> Snapshot {
-    let term = last
-        .map_or(0, |id| id.term)
-        .max(ballot.map_or(0, |ballot| ballot.term))
-        + TERMS_AHEAD;
-    let last = Some(Id {
+/// Returns the first snapshot of a new group whose only voter is `me`.
+fn new_group(me: NodeId, last: Option<EntryId>, ballot: Option<Ballot>, state: State) -> Snapshot {
+    let entry_term = last.map_or(0, |id| id.term);
+    let vote_term = ballot.map_or(0, |ballot| ballot.term);
+    let term = entry_term.max(vote_term) + TERM_JUMP;
+    let last = Some(EntryId {
         term,
         node: me.0,
-        index: last.map_or(0, |id| id.index) + AHEAD,
+        index: last.map_or(0, |id| id.index) + INDEX_JUMP,
     });
+
     Snapshot {
         last,
         membership: MembershipEntry {
@@ -346,48 +364,64 @@ fn new_group(me: NodeId, last: Option<Id>, ballot: Option<Ballot>, state: State)
     }
 }
 
-fn fresh(dir: &Path) -> PathBuf {
+/// Returns the path at which the replacement of `dir` is built.
+fn staging_dir(dir: &Path) -> PathBuf {
     dir.with_extension("fresh")
 }
 
-fn io() -> impl FnOnce(std::io::Error) -> JournalError {
+fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes an earlier attempt that stopped between its two renames, and returns whether there was
-/// one. What an attempt left before that point is removed, so that it cannot replace a later state.
-pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
-    let fresh = fresh(dir);
-    if !fresh.try_exists().map_err(io())? {
+/// Completes a replacement of `dir` that stopped between its two renames, and returns whether there
+/// was one. The files of a replacement that stopped earlier are removed, so that they cannot
+/// replace a later state.
+pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
+    let staging_dir = staging_dir(dir);
+    if !staging_dir.try_exists().map_err(replace_error())? {
         return Ok(false);
     }
 
-    // The process that takes the lock creates a missing directory.
-    let is_moved = !dir.exists() || fs::read_dir(dir).map_err(io())?.next().is_none();
-    let is_between = is_moved && fresh.join(snapshot::NAME).try_exists().map_err(io())?;
-    if is_between {
-        rename(&fresh, dir)
+    // An empty directory counts as moved, because the process that takes the lock creates a missing
+    // one.
+    let is_moved = !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
+    let is_between_renames = is_moved
+        && staging_dir
+            .join(snapshot::NAME)
+            .try_exists()
+            .map_err(replace_error())?;
+
+    if is_between_renames {
+        rename_durably(&staging_dir, dir).map_err(replace_error())?;
     } else {
-        fs::remove_dir_all(&fresh)
+        fs::remove_dir_all(&staging_dir).map_err(replace_error())?;
     }
-    .map_err(io())?;
-    Ok(is_between)
+    Ok(is_between_renames)
 }
 
-fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
+fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::rename(from, to)?;
-    to.parent()
-        .map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+
+    match to.parent() {
+        Some(parent) => fs::File::open(parent)?.sync_all(),
+        None => Ok(()),
+    }
 }
 
-/// Builds the new directory beside the old one and renames last, so an interruption leaves the old
+/// Replaces `dir` with a directory that starts from the snapshot `start`. The new directory is
+/// built beside the old one and renamed last, so an interruption before the renames leaves the old
 /// one as it was.
-fn replace(dir: &Path, aside: &Path, birth: Birth, start: &Snapshot) -> Result<(), JournalError> {
-    let fresh = fresh(dir);
-    data_dir::make(&fresh).map_err(io())?;
+fn replace(
+    dir: &Path,
+    aside: &Path,
+    identity: Birth,
+    start: &Snapshot,
+) -> Result<(), JournalError> {
+    let staging_dir = staging_dir(dir);
+    data_dir::make(&staging_dir).map_err(replace_error())?;
 
-    let disk = Arc::new(FsDisk::new(fresh.clone()));
-    let (mut log, _) = recovery::open(disk, SIZES, Some(birth), &mut |_, _| Ok(()))?;
+    let disk = Arc::new(FsDisk::new(staging_dir.clone()));
+    let (mut log, _) = recovery::open(disk, SIZES, Some(identity), &mut |_, _| Ok(()))?;
     let base = start.last.map(|last| {
         // The vote is uncommitted, so the node leads only after an election.
         let ballot = Some(Ballot {
@@ -406,13 +440,13 @@ fn replace(dir: &Path, aside: &Path, birth: Birth, start: &Snapshot) -> Result<(
     log.sync()?;
     log.close()?;
 
-    // The snapshot comes last, and shows that the directory is complete.
+    // The snapshot is written last, so its presence shows that the directory is complete.
     snapshot::write(
-        &fresh,
+        &staging_dir,
         &snapshot::encode(start.last, &start.membership, &start.state),
     )
-    .map_err(io())?;
-    rename(dir, aside)
-        .and_then(|()| rename(&fresh, dir))
-        .map_err(io())
+    .map_err(replace_error())?;
+
+    rename_durably(dir, aside).map_err(replace_error())?;
+    rename_durably(&staging_dir, dir).map_err(replace_error())
 }

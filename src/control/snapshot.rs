@@ -1,8 +1,8 @@
 //! A snapshot stores the control state in one file and replaces the older part of the log.
 //!
-//! A separate thread writes it, so a slow disk blocks no async thread. Only one write runs at a
-//! time. An older snapshot never replaces a newer one from the leader, because the log is purged up
-//! to the newer.
+//! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
+//! a time. An older snapshot never replaces a newer one from the leader, because the log is already
+//! purged up to the newer one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::types::{Id, MembershipEntry};
+use crate::types::{EntryId, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 use ringfort_proto::control::State;
@@ -26,25 +26,25 @@ const CONTEXT: &[u8] = b"control snapshot";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Snapshot {
-    /// The last entry that it covers.
-    pub last: Option<Id>,
+    /// The last entry that the snapshot covers.
+    pub last: Option<EntryId>,
     pub membership: MembershipEntry,
     pub state: State,
 }
 
-/// A borrowed [`Snapshot`], to encode a shared state.
+/// A borrowed [`Snapshot`], which encodes a shared state without cloning it.
 #[derive(Serialize)]
-struct Written<'a> {
-    last: Option<Id>,
+struct SnapshotRef<'a> {
+    last: Option<EntryId>,
     membership: &'a MembershipEntry,
     state: &'a State,
 }
 
-pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
+pub fn encode(last: Option<EntryId>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
     codec::seal(
         VERSION,
         CONTEXT,
-        &Written {
+        &SnapshotRef {
             last,
             membership,
             state,
@@ -56,6 +56,7 @@ pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     codec::unseal(VERSION, CONTEXT, bytes)
 }
 
+/// Reads a file, or returns `None` if it does not exist.
 pub fn read_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -64,13 +65,15 @@ pub fn read_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Returns the initial state if there is no snapshot. One that does not decode is corruption.
+/// Reads the snapshot in `dir`, or returns the initial state if there is none. A snapshot that does
+/// not decode is reported as corruption.
 pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
     let bytes =
         read_bytes(&dir.join(NAME)).map_err(JournalError::io("reading the control snapshot"))?;
     let Some(bytes) = bytes else {
         return Ok(Snapshot::default());
     };
+
     decode(&bytes).map_err(|error| JournalError::Corrupt {
         place: NAME.to_owned(),
         reason: error.to_string(),
@@ -83,25 +86,25 @@ pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Writes snapshots into a file, one at a time.
-pub struct Writer {
+pub struct SnapshotWriter {
     path: PathBuf,
-    pen: Mutex<WriterState>,
+    state: Mutex<WriterState>,
     /// The last entry of the newest written snapshot.
-    written: Arc<Mutex<Option<Id>>>,
+    newest_written: Arc<Mutex<Option<EntryId>>>,
 }
 
 enum WriterState {
-    Free,
+    Idle,
     Writing(thread::JoinHandle<()>),
     Closed,
 }
 
-impl Writer {
+impl SnapshotWriter {
     pub fn new(path: PathBuf) -> Self {
         Self {
             path,
-            pen: Mutex::new(WriterState::Free),
-            written: Arc::default(),
+            state: Mutex::new(WriterState::Idle),
+            newest_written: Arc::default(),
         }
     }
 
@@ -109,68 +112,74 @@ impl Writer {
         &self.path
     }
 
-    fn pen(&self) -> MutexGuard<'_, WriterState> {
-        self.pen.lock()
+    fn lock_state(&self) -> MutexGuard<'_, WriterState> {
+        self.state.lock()
     }
 
     /// Starts writing a snapshot after any write in progress, and returns a receiver for the
-    /// result. A newer snapshot is not replaced. Fails if the writer is closed or no thread can be
-    /// started.
+    /// result. The write is skipped if this writer has already stored a newer snapshot. Fails if
+    /// the writer is closed or no thread can be started.
     pub fn begin(
         &self,
-        last: Option<Id>,
+        last: Option<EntryId>,
         bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-        let mut pen = self.pen();
-        let before = match std::mem::replace(&mut *pen, WriterState::Free) {
+        let mut state = self.lock_state();
+        let previous_write = match std::mem::replace(&mut *state, WriterState::Idle) {
             WriterState::Closed => {
-                *pen = WriterState::Closed;
+                *state = WriterState::Closed;
                 return Err(io::Error::other("the control group is closed"));
             }
             WriterState::Writing(thread) => Some(thread),
-            WriterState::Free => None,
+            WriterState::Idle => None,
         };
+
+        // Each thread first joins its predecessor, so the writes run in order.
         let path = self.path.clone();
-        let newest = Arc::clone(&self.written);
-        let (tell, told) = oneshot::channel();
+        let newest = Arc::clone(&self.newest_written);
+        let (result_sender, result_receiver) = oneshot::channel();
         let thread = thread::Builder::new()
             .name("snapshot".to_owned())
             .spawn(move || {
-                if let Some(before) = before {
-                    wait_for(before);
+                if let Some(previous_write) = previous_write {
+                    join_writer(previous_write);
                 }
-                let _gone = tell.send(write_newer(&path, &newest, last, bytes));
+                let _receiver_dropped =
+                    result_sender.send(write_unless_outdated(&path, &newest, last, bytes));
             })?;
-        *pen = WriterState::Writing(thread);
-        Ok(told)
+
+        *state = WriterState::Writing(thread);
+        Ok(result_receiver)
     }
 
     /// Waits for the write in progress and refuses further ones.
     pub fn close(&self) {
-        let pen = std::mem::replace(&mut *self.pen(), WriterState::Closed);
-        if let WriterState::Writing(thread) = pen {
-            wait_for(thread);
+        let state = std::mem::replace(&mut *self.lock_state(), WriterState::Closed);
+        if let WriterState::Writing(thread) = state {
+            join_writer(thread);
         }
     }
 }
 
-/// Calls never overlap, so `newest` cannot change during the write.
-fn write_newer(
+/// Writes the snapshot unless a newer one has been written. Calls never overlap, so `newest` cannot
+/// change during the write.
+fn write_unless_outdated(
     path: &Path,
-    newest: &Mutex<Option<Id>>,
-    last: Option<Id>,
+    newest: &Mutex<Option<EntryId>>,
+    last: Option<EntryId>,
     bytes: impl FnOnce() -> Vec<u8>,
 ) -> io::Result<()> {
-    let known = *newest.lock();
-    if known > last {
+    let newest_entry = *newest.lock();
+    if newest_entry > last {
         return Ok(());
     }
+
     data_dir::write_whole(path, &bytes())?;
     *newest.lock() = last;
     Ok(())
 }
 
-fn wait_for(thread: thread::JoinHandle<()>) {
+fn join_writer(thread: thread::JoinHandle<()>) {
     if thread.join().is_err() {
         tracing::error!("the writer of the control snapshot ended in a panic");
     }
@@ -180,16 +189,16 @@ fn wait_for(thread: thread::JoinHandle<()>) {
 mod tests {
     use std::sync::mpsc;
 
-    use super::{NAME, Writer, encode, read};
-    use crate::types::{Id, MembershipEntry};
+    use super::{NAME, SnapshotWriter, encode, read};
+    use crate::types::{EntryId, MembershipEntry};
     use ringfort_proto::control::State;
 
     #[tokio::test]
     async fn an_older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
-        let writer = Writer::new(dir.path().join(NAME));
+        let writer = SnapshotWriter::new(dir.path().join(NAME));
         let at = |index| {
-            Some(Id {
+            Some(EntryId {
                 term: 2,
                 node: 1,
                 index,

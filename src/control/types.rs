@@ -1,5 +1,5 @@
 //! Configures openraft's types, and defines our own stored and wire forms of ids, votes,
-//! memberships and entries. So the disk format does not depend on another crate's layout.
+//! memberships and entries, so that the disk format does not depend on another crate's layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -14,18 +14,19 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::{Applied, Command, Refused};
 
-/// Counts voters and learners.
+/// The most voters and learners that a valid membership has together.
 const CONTROL_MEMBERS_MAX: usize = 256;
 
+/// The type configuration for openraft.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Types;
 
 /// The result of applying an entry, or `None` if it has no command.
-pub type Outcome = Option<Result<Applied, Refused>>;
+pub type ApplyResult = Option<Result<Applied, Refused>>;
 
 impl RaftTypeConfig for Types {
     type D = Command;
-    type R = Outcome;
+    type R = ApplyResult;
     type NodeId = u64;
     type Node = EmptyNode;
     type Entry = Entry<Self>;
@@ -36,15 +37,16 @@ impl RaftTypeConfig for Types {
 
 /// The id of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Id {
-    /// The term of the leader that proposed it.
+pub struct EntryId {
+    /// The term of the leader that proposed the entry.
     pub term: u64,
+    /// The leader that proposed the entry.
     pub node: u64,
-    /// From 0, without gaps.
+    /// The position in the log. Indexes start at 0 and have no gaps.
     pub index: u64,
 }
 
-impl From<LogId<u64>> for Id {
+impl From<LogId<u64>> for EntryId {
     fn from(id: LogId<u64>) -> Self {
         Self {
             term: id.leader_id.term,
@@ -54,18 +56,19 @@ impl From<LogId<u64>> for Id {
     }
 }
 
-impl From<Id> for LogId<u64> {
-    fn from(id: Id) -> Self {
+impl From<EntryId> for LogId<u64> {
+    fn from(id: EntryId) -> Self {
         Self::new(CommittedLeaderId::new(id.term, id.node), id.index)
     }
 }
 
-/// A node's last vote.
+/// A vote for one node in one term. It is our form of openraft's [`Vote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ballot {
     pub term: u64,
+    /// The candidate or leader that received the vote.
     pub node: u64,
-    /// Whether a majority voted for it.
+    /// Whether a majority has voted for `node`, which makes it the leader of the term.
     pub committed: bool,
 }
 
@@ -88,6 +91,7 @@ impl From<Ballot> for Vote<u64> {
     }
 }
 
+/// The voters and learners of the group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     /// During a membership change there are two sets, and each needs a majority.
@@ -96,7 +100,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// A group of one.
+    /// Returns the membership of a group whose only voter is `node`.
     pub fn sole(node: u64) -> Self {
         Self {
             voters: vec![BTreeSet::from([node])],
@@ -105,19 +109,21 @@ impl Members {
     }
 
     /// Converts to openraft's type, or returns `None` if the membership is invalid.
-    pub fn membership(&self) -> Option<Membership<u64, EmptyNode>> {
-        let voters: usize = self.voters.iter().map(BTreeSet::len).sum();
-        let whole =
+    pub fn to_raft_membership(&self) -> Option<Membership<u64, EmptyNode>> {
+        let voter_count: usize = self.voters.iter().map(BTreeSet::len).sum();
+        let has_valid_sets =
             (1..=2).contains(&self.voters.len()) && self.voters.iter().all(|set| !set.is_empty());
-        let bounded = voters + self.learners.len() <= CONTROL_MEMBERS_MAX;
-        (whole && bounded).then(|| {
-            let learners: BTreeMap<u64, EmptyNode> =
-                self.learners.iter().map(|id| (*id, EmptyNode {})).collect();
-            Membership::new(self.voters.clone(), learners)
-        })
+        let is_within_limit = voter_count + self.learners.len() <= CONTROL_MEMBERS_MAX;
+        if !has_valid_sets || !is_within_limit {
+            return None;
+        }
+
+        let learners: BTreeMap<u64, EmptyNode> =
+            self.learners.iter().map(|id| (*id, EmptyNode {})).collect();
+        Some(Membership::new(self.voters.clone(), learners))
     }
 
-    /// The voter sets as `NodeId`s.
+    /// Returns the voter sets as `NodeId`s.
     pub fn nodes(&self) -> Vec<BTreeSet<NodeId>> {
         self.voters
             .iter()
@@ -125,11 +131,11 @@ impl Members {
             .collect()
     }
 
-    /// Whether the nodes that `of` accepts are a majority of every voter set.
-    pub fn is_majority(&self, of: impl Fn(u64) -> bool) -> bool {
+    /// Whether the nodes for which `is_included` is true are a majority of every voter set.
+    pub fn is_majority(&self, is_included: impl Fn(u64) -> bool) -> bool {
         self.voters
             .iter()
-            .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
+            .all(|set| 2 * set.iter().filter(|node| is_included(**node)).count() > set.len())
     }
 }
 
@@ -142,22 +148,22 @@ impl From<&Membership<u64, EmptyNode>> for Members {
     }
 }
 
-/// A membership and the entry that made it.
+/// A membership and the log entry that established it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipEntry {
-    /// `None` before the first membership entry.
-    pub id: Option<Id>,
+    /// The id of the entry, or `None` before the first membership entry.
+    pub id: Option<EntryId>,
     pub members: Members,
 }
 
 impl MembershipEntry {
     /// Converts to openraft's type, or returns `None` if the membership is invalid.
-    pub fn stored(&self) -> Option<StoredMembership<u64, EmptyNode>> {
+    pub fn to_stored_membership(&self) -> Option<StoredMembership<u64, EmptyNode>> {
         match self.id {
             None if self.members == Members::default() => Some(StoredMembership::default()),
             id => Some(StoredMembership::new(
                 id.map(Into::into),
-                self.members.membership()?,
+                self.members.to_raft_membership()?,
             )),
         }
     }
@@ -172,8 +178,9 @@ impl From<&StoredMembership<u64, EmptyNode>> for MembershipEntry {
     }
 }
 
+/// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
+pub enum EntryContent {
     /// A new leader's first entry.
     Blank,
     Command(Box<Command>),
@@ -182,17 +189,17 @@ pub enum Content {
 
 /// A log entry as it is stored and sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
-    pub id: Id,
-    pub content: Content,
+pub struct LogEntry {
+    pub id: EntryId,
+    pub content: EntryContent,
 }
 
-impl From<&Entry<Types>> for Line {
+impl From<&Entry<Types>> for LogEntry {
     fn from(entry: &Entry<Types>) -> Self {
         let content = match &entry.payload {
-            EntryPayload::Blank => Content::Blank,
-            EntryPayload::Normal(command) => Content::Command(Box::new(command.clone())),
-            EntryPayload::Membership(membership) => Content::Members(membership.into()),
+            EntryPayload::Blank => EntryContent::Blank,
+            EntryPayload::Normal(command) => EntryContent::Command(Box::new(command.clone())),
+            EntryPayload::Membership(membership) => EntryContent::Members(membership.into()),
         };
         Self {
             id: entry.log_id.into(),
@@ -201,14 +208,17 @@ impl From<&Entry<Types>> for Line {
     }
 }
 
-impl Line {
+impl LogEntry {
     /// Converts to openraft's type, or returns `None` if its membership is invalid.
-    pub fn entry(self) -> Option<Entry<Types>> {
+    pub fn into_raft_entry(self) -> Option<Entry<Types>> {
         let payload = match self.content {
-            Content::Blank => EntryPayload::Blank,
-            Content::Command(command) => EntryPayload::Normal(*command),
-            Content::Members(members) => EntryPayload::Membership(members.membership()?),
+            EntryContent::Blank => EntryPayload::Blank,
+            EntryContent::Command(command) => EntryPayload::Normal(*command),
+            EntryContent::Members(members) => {
+                EntryPayload::Membership(members.to_raft_membership()?)
+            }
         };
+
         Some(Entry {
             log_id: self.id.into(),
             payload,

@@ -214,7 +214,7 @@ impl Activities {
             .find(|range| range.span().as_secs() >= span_s)
             .unwrap_or(Range::Month);
         let history = self.sampler.history(range);
-        let (sizes, counted) = self.repair.sizes_here(partitions);
+        let (sizes, counted) = self.repair.local_bucket_sizes(partitions);
         DiagnosisResponse::Activity(Box::new(ActivityFound {
             samples: Blob(kept::seal(&history.samples).into()),
             minute: Blob(kept::seal(history.last_minute.as_slice()).into()),

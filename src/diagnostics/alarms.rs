@@ -25,7 +25,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime, millis};
 use ringfort_base::units::lasting;
 use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
-use ringfort_cluster::last_words::Ends;
+use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::judge::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
@@ -112,7 +112,7 @@ pub struct Alarms {
     refusals: Arc<Refusals>,
     durability: Arc<Durability>,
     handoff: Arc<Handoff>,
-    ends: Arc<Ends>,
+    ends: Arc<PeerExits>,
     membership: Arc<Membership>,
     black_box: Arc<BlackBox>,
     sampler: Arc<Sampler>,
@@ -142,7 +142,7 @@ impl Alarms {
         refusals: Arc<Refusals>,
         durability: Arc<Durability>,
         handoff: Arc<Handoff>,
-        ends: Arc<Ends>,
+        ends: Arc<PeerExits>,
         membership: Arc<Membership>,
         black_box: Arc<BlackBox>,
         sampler: Arc<Sampler>,
@@ -646,7 +646,7 @@ impl Alarms {
             if let Some(seen) = peer_status.get(node)
                 && *node != self.cluster.who.node
             {
-                let exit_reason = self.ends.end_told(*node, seen);
+                let exit_reason = self.ends.reported_exit(*node, seen);
                 if self.ends.is_rescued(*node, seen) {
                     found.push(crash_loop(
                         *node,
@@ -677,7 +677,7 @@ impl Alarms {
                 found.extend(links::flapping_link(
                     *node, member, seen, &own_label, breaks,
                 ));
-                suspicions.insert(*node, self.membership.doubts(*node));
+                suspicions.insert(*node, self.membership.suspicions(*node));
             }
         }
 

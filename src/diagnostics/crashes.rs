@@ -21,7 +21,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
-use ringfort_cluster::last_words::Ends;
+use ringfort_cluster::last_words::PeerExits;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::repeats::RepeatCounter;
 use ringfort_observe::crash::{CrashId, Disk, Kind, Report};
@@ -106,14 +106,14 @@ pub struct CrashReports {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
-    ends: Arc<Ends>,
+    ends: Arc<PeerExits>,
     timeline: Arc<Timeline>,
     /// The reports of the app whose failures can still repeat.
     followed: Mutex<BTreeMap<CrashId, Followed>>,
 }
 
 impl CrashReports {
-    pub fn new(runtime: &Runtime, ends: Arc<Ends>, timeline: Arc<Timeline>) -> Self {
+    pub fn new(runtime: &Runtime, ends: Arc<PeerExits>, timeline: Arc<Timeline>) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
@@ -346,7 +346,7 @@ impl CrashReports {
         tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
 
         let (kind, how, cause) = if report.fatal {
-            let Some((how, cause)) = self.ends.note_end(report) else {
+            let Some((how, cause)) = self.ends.record_crash_report(report) else {
                 return;
             };
             (event::Kind::Crash, how, Some(cause))

@@ -21,8 +21,8 @@ use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::peers::Lanes;
 use ringfort_control::recover;
-use ringfort_control::recover::Known;
-use ringfort_control::types::Id;
+use ringfort_control::recover::SurvivorState;
+use ringfort_control::types::EntryId;
 use ringfort_net::peer::trouble;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
@@ -89,9 +89,9 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PeerAnswer {
     /// It is up, and this is its last entry.
-    Here(Option<Id>),
+    Here(Option<EntryId>),
     /// Like `Here`, but it has lost its vote with a part of its journal.
-    NotVoting(Option<Id>),
+    NotVoting(Option<EntryId>),
     /// It is up, and has another history.
     Diverged {
         own_buckets: Vec<String>,
@@ -119,10 +119,10 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     let identity = identity
         .filter(|identity| identity.born)
         .ok_or_else(|| failed("no node was fully born here"))?;
-    if recover::finish_earlier(&dir.sub("control")).map_err(failed)? {
+    if recover::finish_interrupted_replace(&dir.sub("control")).map_err(failed)? {
         return Ok(Outcome::Finished);
     }
-    let known = recover::known(&dir.sub("control")).map_err(failed)?;
+    let known = recover::read_survivor(&dir.sub("control")).map_err(failed)?;
     let answers = ask_all(&dir, &identity, &known).await?;
     let may_vote = !memory::read(&dir.sub("journal"))
         .map_err(failed)?
@@ -170,7 +170,7 @@ fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
 fn judge(
     me: NodeId,
     may_vote: bool,
-    known: &Known,
+    known: &SurvivorState,
     answers: &BTreeMap<NodeId, PeerAnswer>,
 ) -> Result<BTreeSet<NodeId>, String> {
     let members = &known.members;
@@ -237,7 +237,7 @@ fn judge(
 
 fn survey(
     identity: &Identity,
-    known: &Known,
+    known: &SurvivorState,
     answers: &BTreeMap<NodeId, PeerAnswer>,
     lost: &BTreeSet<NodeId>,
     heard: &BTreeMap<NodeId, String>,
@@ -312,7 +312,7 @@ fn survey(
     }
 }
 
-fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
+fn given_up(known: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let state = &known.state;
     let names = lost
         .iter()
@@ -370,11 +370,11 @@ impl Inbox for RemovalInbox {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn has_its_key(&self, proof: &Proof) -> bool {
+    fn is_key_trusted(&self, proof: &Proof) -> bool {
         proof.holds_in(&self.1)
     }
 
-    fn may_speak(&self, _node: NodeId) -> bool {
+    fn may_use_control_lane(&self, _node: NodeId) -> bool {
         false
     }
 
@@ -388,7 +388,7 @@ impl Inbox for RemovalInbox {
 async fn ask_all(
     dir: &DataDir,
     identity: &Identity,
-    known: &Known,
+    known: &SurvivorState,
 ) -> Result<BTreeMap<NodeId, PeerAnswer>, OfflineError> {
     let state = &known.state;
     let others = state
@@ -441,13 +441,13 @@ async fn ask_one(
     peers: &Peers,
     ear: &RemovalInbox,
     node: NodeId,
-    known: &Known,
+    known: &SurvivorState,
 ) -> PeerAnswer {
     let generation = known.state.generation;
     let deadline = time::mono() + RECOVERY_ASK;
     loop {
         let left = deadline.saturating_duration_since(time::mono());
-        match recover::ask(lanes, node, generation, left).await {
+        match recover::request_status(lanes, node, generation, left).await {
             Ok(recover::PeerStatus::Status(status)) => {
                 if let Some(theirs) = recover::compare(lanes, node, known, RECOVERY_ASK).await
                     && is_other_history(known, status.last, &theirs.lineage)
@@ -498,7 +498,7 @@ async fn ask_one(
 }
 
 /// Whether the log that would win an election lacks entries that the other node has applied.
-fn is_other_history(known: &Known, their_last: Option<Id>, theirs: &Lineage) -> bool {
+fn is_other_history(known: &SurvivorState, their_last: Option<EntryId>, theirs: &Lineage) -> bool {
     let (ahead, behind) = if their_last > known.last {
         (theirs, &known.lineage)
     } else {

@@ -25,7 +25,7 @@ use crate::rescue::look::DataLocation;
 use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
+use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, SUPERVISOR_TICK};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{Lives, Next};
 use ringfort_observe::{crash, rescue as rescue_rules};
@@ -260,7 +260,7 @@ impl Supervisor<'_> {
         watched: &mut WatchedWorker,
     ) -> io::Result<(ExitStatus, bool)> {
         let mut asked_to_stop = false;
-        let mut tick = tokio::time::interval(WATCH_TICK);
+        let mut tick = tokio::time::interval(SUPERVISOR_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let signal = tokio::select! {

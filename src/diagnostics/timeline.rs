@@ -22,7 +22,7 @@ use crate::events::EventId;
 use crate::{crashes, logs};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
+use ringfort_base::limits::{SUPERVISOR_TICK, TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX};
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
@@ -381,7 +381,7 @@ impl Timeline {
                 return Some((text, CrashCause::Unrecorded));
             }
             // The supervisor may still be writing its crash report.
-            tokio::time::sleep(WATCH_TICK).await;
+            tokio::time::sleep(SUPERVISOR_TICK).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Answers the polls of nodes that watch a bucket, and sends this node's own.
+//! Handles the polls of nodes that watch a bucket, and sends this node's own polls.
 
 use std::time::Duration;
 
@@ -18,24 +18,22 @@ use ringfort_store::partition::feeds::Polled;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
 impl Keys {
-    /// The keys that became durable on this node after the cursor. `None` if this node cannot
-    /// answer the poll.
-    async fn changes(
+    /// Returns the keys that became durable on this node after the cursor, and waits up to
+    /// [`POLL_WAIT`] if there are none. Returns `None` if this node cannot serve the poll.
+    async fn poll_local_changes(
         &self,
         poller: NodeId,
         bucket: BucketId,
         after: Option<Cursor>,
     ) -> Option<Page> {
         let poll = || {
-            self.0
-                .store
-                .feeds()
-                .poll(bucket, poller, after)
-                .filter(|_| self.0.cluster.is_serving())
+            let polled = self.0.store.feeds().poll(bucket, poller, after)?;
+            self.0.cluster.is_serving().then_some(polled)
         };
+
         let mut polled = poll()?;
         if polled.keys.is_empty() && !polled.has_gap {
-            let _nothing_came = timeout(POLL_WAIT, polled.more.changed()).await;
+            let _timed_out = timeout(POLL_WAIT, polled.more.changed()).await;
             polled = poll()?;
         }
         let Polled {
@@ -44,6 +42,7 @@ impl Keys {
             has_gap,
             ..
         } = polled;
+
         let is_strong = self.view().bucket(bucket)?.kind.is_strong();
         let mut page = Page {
             changes: Vec::with_capacity(keys.len()),
@@ -56,33 +55,34 @@ impl Keys {
                 continue;
             };
             match self.0.store.read(&IndexKey::new(bucket, &name)) {
-                Ok(Some(held)) if is_strong => page
+                Ok(Some(object)) if is_strong => page
                     .changes
-                    .extend(cell::report(&held).map(|context| (key, context))),
-                Ok(held) => page.add(key, held.map(|held| held.context.clone())),
-                // The other owners report the same write.
+                    .extend(cell::report(&object).map(|context| (key, context))),
+                Ok(object) => page.add(key, object.map(|object| object.context.clone())),
+                // A damaged key is skipped, because the other owners report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
                 // The cursor passes this change, so the poller must resynchronize.
                 Err(_) => page.has_gap = true,
             }
         }
+
         Some(Page {
             layout: self.view().state.layout.version,
             ..page
         })
     }
 
-    pub async fn tell_changes(
+    /// Handles another node's poll for the changes of a bucket.
+    pub async fn handle_changes_request(
         &self,
         poller: NodeId,
         bucket: BucketId,
         after: Option<Cursor>,
     ) -> Response {
-        self.changes(poller, bucket, after)
-            .await
-            .map_or(Response::Refused(Why::NotYet), |page| {
-                Response::Changes(Box::new(page))
-            })
+        match self.poll_local_changes(poller, bucket, after).await {
+            Some(page) => Response::Changes(Box::new(page)),
+            None => Response::Refused(Why::NotYet),
+        }
     }
 
     /// Polls any node, including this one.
@@ -93,17 +93,19 @@ impl Keys {
         after: Option<Cursor>,
     ) -> Option<Page> {
         if node == self.me() {
-            return self.changes(node, bucket, after).await;
+            return self.poll_local_changes(node, bucket, after).await;
         }
+
         let request = Request::Changes { bucket, after };
         let body = self.0.cluster.frame(request, ANSWER_BUDGET).encode();
-        let answer = self
+        let frame = self
             .0
             .cluster
             .ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET)
             .await
             .ok()?;
-        if let Response::Changes(page) = answer.response {
+
+        if let Response::Changes(page) = frame.response {
             Some(*page)
         } else {
             None

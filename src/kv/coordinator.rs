@@ -1,6 +1,6 @@
 //! Coordinates client requests across the owners of a key, by driving the cores of
-//! `proto::kv::quorum` and `proto::kv::forward`. This file has what [`mod@write`], [`read`] and
-//! [`forward`] share.
+//! `proto::kv::quorum` and `proto::kv::forward`. This file holds the types that [`mod@write`],
+//! [`read`] and [`forward`] share.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -22,17 +22,17 @@ pub mod read;
 pub mod timer;
 pub mod write;
 
+/// A write of one key, as a coordinator needs it.
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
     pub key: IndexKey,
     pub update: Update,
-    /// `?w=`, already validated.
+    /// The client's `?w=`, which the caller has validated.
     pub w: Option<u8>,
-    /// On the steady clock.
     pub deadline: SteadyTime,
     /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
     pub(crate) may_repeat: bool,
-    /// Another node has forwarded it, perhaps to a second owner too.
+    /// Whether another node forwarded the write. That node may have sent it to a second owner too.
     pub(crate) is_forwarded: bool,
 }
 
@@ -52,35 +52,37 @@ impl WriteRequest {
 
 /// A write that is durable on a quorum.
 #[derive(Debug, Clone)]
-pub struct Done {
+pub struct CompletedWrite {
     pub context: Context,
     pub stamp: Stamp,
     pub acked_by: Vec<NodeId>,
 }
 
-/// The quorums that a write to this key needs, raised to `w` if the client asks for more.
+/// Returns the quorums that a write to this key needs, raised to `w` if the client requires more.
+/// Returns `None` if the bucket is gone.
 fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
     let known = view.bucket(key.bucket())?;
-    let raised = |quorum: Quorum| {
+    let raise = |quorum: Quorum| {
         let need = quorum
             .need
             .max(w.map_or(0, usize::from))
             .min(quorum.owners.len());
         Quorum { need, ..quorum }
     };
+
     Some(
         view.assignment(key.partition())
             .writes(known.numbers)
             .map(rule)
-            .map(raised)
+            .map(raise)
             .collect(),
     )
 }
 
-/// The result of a write, as reported to the node that forwarded it.
-pub fn ended(result: Result<Done, NodeError>) -> Ended {
+/// Converts the result of a write into the message for the node that forwarded it.
+pub fn to_ended(result: Result<CompletedWrite, NodeError>) -> Ended {
     match result {
-        Ok(Done {
+        Ok(CompletedWrite {
             context,
             stamp,
             acked_by,
@@ -93,7 +95,7 @@ pub fn ended(result: Result<Done, NodeError>) -> Ended {
         Err(NodeError::Unknown) => Ended::Unknown {
             acked_by: Vec::new(),
         },
-        Err(error) => Ended::Failed(failure(error)),
+        Err(error) => Ended::Failed(to_failure(error)),
     }
 }
 
@@ -101,8 +103,8 @@ pub fn ended(result: Result<Done, NodeError>) -> Ended {
     clippy::wildcard_enum_match_arm,
     reason = "whatever else it is: nothing was stored, and another try may go well"
 )]
-fn failure(error: NodeError) -> Failure {
-    let small = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+fn to_failure(error: NodeError) -> Failure {
+    let to_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     match error {
         NodeError::Refused(refusal) => Failure::Refused(refusal),
         NodeError::DiskFull { reserve_mib } => Failure::DiskFull { reserve_mib },
@@ -113,8 +115,8 @@ fn failure(error: NodeError) -> Failure {
         NodeError::LogFull => Failure::LogFull,
         NodeError::Corrupt { detail } => Failure::Corrupt(detail),
         NodeError::TooFewOwners { answered, need } => Failure::NoQuorum {
-            answered: small(answered),
-            need: small(need),
+            answered: to_u8(answered),
+            need: to_u8(need),
         },
         _ => Failure::Busy,
     }

@@ -1,4 +1,4 @@
-//! Makes the entries of change logs, and writes a log's other objects. `features::sinks` reads
+//! Creates the entries of change logs, and writes a log's other objects. `features::sinks` reads
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,20 +28,23 @@ const PROGRESS_TTL_MS: u64 = 62 * 86_400_000;
 
 #[derive(Default)]
 pub struct Entries {
+    /// The number of entries that this process has created for each log, partition and set of
+    /// sinks.
     counts: Mutex<BTreeMap<(BucketId, PartitionId, Addressees), u64>>,
+    /// The logs that accept no more entries on this node.
     full: RwLock<BTreeSet<BucketId>>,
 }
 
 /// A log entry that is sent together with its write.
 #[derive(Clone)]
-pub(crate) struct Logged {
+pub(crate) struct LogEntry {
     pub to: (BucketId, Addressees),
     pub key: IndexKey,
     pub object: Arc<Object>,
 }
 
 impl Keys {
-    /// These logs take no more entries on this node.
+    /// Sets the logs that accept no more entries on this node.
     pub fn set_full_logs(&self, full: BTreeSet<BucketId>) {
         *self.0.entries.full.write() = full;
     }
@@ -54,10 +57,12 @@ impl Keys {
         }
     }
 
+    /// Fails if the key's bucket has a change log that is full.
     pub fn check_log_of(&self, key: &IndexKey) -> Result<(), NodeError> {
-        self.view()
-            .log_of(key.bucket())
-            .map_or(Ok(()), |(log, _)| self.check_log_room(log))
+        match self.view().log_of(key.bucket()) {
+            Some((log, _)) => self.check_log_room(log),
+            None => Ok(()),
+        }
     }
 
     fn next_entry(
@@ -72,8 +77,9 @@ impl Keys {
             .counts
             .lock()
             .entry((log, partition, addressees))
-            .and_modify(|it| *it += 1)
+            .and_modify(|count| *count += 1)
             .or_insert(1);
+
         EntryId {
             segment: Segment::at(log, partition, wall_ms),
             number: addressees.number(self.0.store.actor(), count),
@@ -85,10 +91,11 @@ impl Keys {
         to: (BucketId, Addressees),
         partition: PartitionId,
         change: &Change,
-    ) -> Logged {
+    ) -> LogEntry {
         let id = self.next_entry(to, partition, change.logged_ms);
         let mut context = Context::new();
         context.add_run(id.number);
+
         let content = Content::Value {
             content_type: String::new(),
             body: change.encode(),
@@ -99,7 +106,8 @@ impl Keys {
             expires_ms: None,
             content,
         }];
-        Logged {
+
+        LogEntry {
             to,
             key: id.index_key(),
             object: Arc::new(Object {
@@ -127,7 +135,7 @@ impl Keys {
             .await
     }
 
-    /// [`Self::log_for`] for all sinks of a bucket, if it has any.
+    /// Calls [`Self::log_for`] for all sinks of a bucket, if it has any. Fails if the log is full.
     pub async fn log_entry(
         &self,
         view: &View,
@@ -137,6 +145,7 @@ impl Keys {
         let Some(to) = view.log_of(bucket) else {
             return Ok(());
         };
+
         self.check_log_room(to.0)?;
         self.log_for(to, bucket, change).await
     }
@@ -173,15 +182,16 @@ impl Keys {
             },
             basis: Basis::Read(Some(replaced)),
             condition: Condition::None,
-            op: self.0.ops.next(),
+            op: self.0.op_ids.next(),
             keyed: false,
             op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         };
-        let wanted = WriteRequest {
+
+        let request = WriteRequest {
             may_repeat: false,
             ..WriteRequest::new(key, update, None)
         };
-        self.write(&self.view(), wanted).await.map(drop)
+        self.write(&self.view(), request).await.map(drop)
     }
 }
 

@@ -1,12 +1,12 @@
 //! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests` takes
-//! reads and writes, `mint` creates each new version, and `coordinator` asks the owners of a key.
-//! `replica` answers as an owner, and `strong` implements linearizable keys.
+//! reads and writes, `mint` creates each new version, and `coordinator` runs them on the owners of
+//! a key. `replica` handles requests as an owner, and `strong` implements linearizable keys.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::coordinator::answered::Answered;
+use crate::coordinator::answered::RecentResponses;
 use crate::coordinator::batcher::Batcher;
 use crate::requests::OpIds;
 use crate::strong::Strong;
@@ -52,16 +52,16 @@ struct Inner {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     context_secret: Redacted<HmacKey>,
-    ops: OpIds,
+    op_ids: OpIds,
     entries: entries::Entries,
-    answered: Answered,
-    batcher: Batcher<Box<coordinator::write::Run>>,
-    read_batcher: Batcher<Option<Box<coordinator::read::Run>>>,
+    recent_responses: RecentResponses,
+    write_batcher: Batcher<Box<coordinator::write::CoordinatedWrite>>,
+    read_batcher: Batcher<Option<Box<coordinator::read::CoordinatedRead>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
     snapshots: Arc<snapshot::local::LocalSnapshots>,
-    /// Places for strong writes that are not in their log yet.
-    unlogged: Arc<tokio::sync::Semaphore>,
+    /// Limits the strong writes that are not in their change log yet.
+    unlogged_permits: Arc<tokio::sync::Semaphore>,
 }
 
 impl Keys {
@@ -73,15 +73,15 @@ impl Keys {
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             context_secret,
-            ops: OpIds::new()?,
+            op_ids: OpIds::new()?,
             entries: entries::Entries::default(),
-            answered: Answered::default(),
-            batcher: Batcher::default(),
+            recent_responses: RecentResponses::default(),
+            write_batcher: Batcher::default(),
             read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
             snapshots: Arc::new(snapshot::local::LocalSnapshots::new(runtime)),
-            unlogged: Arc::new(tokio::sync::Semaphore::new(outbox::PLACES)),
+            unlogged_permits: Arc::new(tokio::sync::Semaphore::new(outbox::UNLOGGED_PERMITS)),
         })))
     }
 
@@ -104,8 +104,8 @@ impl Keys {
     }
 
     /// Encodes a request about a partition, with this view's epoch and the partition's current
-    /// floor.
-    pub fn question(
+    /// purge floor.
+    pub fn encode_request(
         &self,
         view: &View,
         partition: PartitionId,
@@ -121,6 +121,7 @@ impl Keys {
         )
     }
 
+    /// Blocks until the storage index has applied every record that is durable in the journal now.
     pub fn wait_for_whole_index(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
         let caught_up = store

@@ -1,6 +1,6 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
-//! order. A page has no gaps, or the request fails. It may be short or empty, and says where to
-//! resume. [`here`] scans this node's data, and [`walk`] merges the scans of a quorum.
+//! order. A page has no gaps, or the request fails. A page may be short or empty, and names the key
+//! at which to resume. [`here`] scans this node's data, and [`walk`] merges the scans of a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +25,20 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_BYTES_MAX: usize = 4096;
 
-/// A page that has skipped deleted and expired keys for so long ends early, before common clients
-/// give up.
+/// A page that has skipped deleted and expired keys for this long ends early, before common clients
+/// time out.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A page with values ends with the one that takes it past this size.
+/// A page with values ends with the value that takes it past this size.
 pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
 
+/// A live key in a list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
     pub key: Vec<u8>,
     /// The total bytes of all siblings.
     pub size: u64,
-    /// Wall-clock time of the last write.
+    /// The wall-clock time of the last write.
     pub at_ms: u64,
 }
 
@@ -51,12 +52,13 @@ pub struct Page {
 #[derive(Debug, Clone)]
 pub struct Range {
     pub prefix: Vec<u8>,
-    /// Exclusive start: a forward list has only greater keys, a backward list only smaller ones.
+    /// The exclusive start: a forward list has only greater keys, a backward list only smaller
+    /// ones.
     pub after: Vec<u8>,
     pub way: Way,
 }
 
-/// `from` is inclusive and `before` exclusive, in either direction.
+/// The bounds of a list. `from` is inclusive and `before` is exclusive, in either direction.
 #[derive(Debug, Clone, Default)]
 pub struct Bounds {
     pub from: Option<Vec<u8>>,
@@ -64,8 +66,8 @@ pub struct Bounds {
 }
 
 impl Range {
-    /// All keys between two bounds begin as both of them do. That may confine a list to one
-    /// partition.
+    /// Extends the prefix to the common prefix of both bounds, which all keys between them share.
+    /// That may confine a list to one partition.
     fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
         let (lower, upper) = match self.way {
             Way::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
@@ -85,17 +87,39 @@ impl Range {
             self.prefix = common;
         }
     }
+
+    /// Moves the start of the range up to the nearer bound. Returns the exclusive end that the
+    /// other bound gives.
+    fn apply_bounds(&mut self, Bounds { from, before }: Bounds) -> Option<Vec<u8>> {
+        match self.way {
+            Way::Forward => {
+                let start = from.as_deref().map(key_before).unwrap_or_default();
+                if start > self.after {
+                    self.after = start;
+                }
+                before
+            }
+            Way::Back => {
+                if let Some(start) = before
+                    && start < self.after
+                {
+                    self.after = start;
+                }
+                from.as_deref().map(key_before)
+            }
+        }
+    }
 }
 
 /// A page of a list or a query.
 #[derive(Debug)]
 pub struct Found {
-    /// Each with its values, if they were asked for.
+    /// The keys, each with its object if values were requested.
     pub rows: Vec<(Listed, Option<Arc<Object>>)>,
     /// Where to resume, if more may follow.
     pub next: Option<Vec<u8>>,
     limit: usize,
-    /// `None` for a page without values.
+    /// The bytes of the values so far. `None` for a page without values.
     value_bytes: Option<u64>,
 }
 
@@ -109,24 +133,27 @@ impl Found {
         }
     }
 
-    /// False if the page was full.
+    /// Adds a row. Returns `false`, and adds nothing, if the page is full.
     pub fn push(&mut self, listed: Listed, object: Arc<Object>) -> bool {
         if self.rows.len() >= self.limit || self.value_bytes >= Some(PAGE_VALUE_BYTES) {
             return false;
         }
+
         self.value_bytes = self.value_bytes.map(|bytes| bytes + listed.size);
         self.rows.push((listed, self.value_bytes.map(|_| object)));
         true
     }
 }
 
-enum Taken {
-    Yes,
-    No,
-    Full,
+/// What a page did with a key that [`Keys::walk_page`] offered to it.
+enum Offer {
+    Taken,
+    Skipped,
+    PageFull,
 }
 
 impl Keys {
+    /// Returns a page of live keys, without their values.
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
         let bucket = self
             .0
@@ -141,15 +168,15 @@ impl Keys {
     }
 
     /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches
-    /// `step` objects at first, and more in later rounds.
+    /// `batch_len` objects at first, and more in later rounds.
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
         range: Range,
-        step: usize,
+        batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        self.visit_objects_at(None, bucket, range, step, visit)
+        self.visit_objects_at(None, bucket, range, batch_len, visit)
             .await
     }
 
@@ -159,12 +186,12 @@ impl Keys {
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
         range: Range,
-        step: usize,
+        batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        let turn = Arc::new(self.0.permits.list_turn().await?);
+        let permit = Arc::new(self.0.permits.list_turn().await?);
         Self::visit_walk(
-            Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot),
+            Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).at(snapshot),
             visit,
         )
         .await
@@ -176,12 +203,12 @@ impl Keys {
         &self,
         bucket: BucketId,
         range: Range,
-        step: usize,
+        batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        let turn = Arc::new(self.0.permits.list_turn().await?);
+        let permit = Arc::new(self.0.permits.list_turn().await?);
         Self::visit_walk(
-            Walk::new(self, bucket, range, Depth::Whole, step, turn).settling_every_row(),
+            Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).settling_every_row(),
             visit,
         )
         .await
@@ -195,14 +222,16 @@ impl Keys {
             match walk.ready() {
                 Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
                 Ready::Entry(_) | Ready::End => return Ok(()),
-                Ready::Wanting => {
+                Ready::NeedsFill => {
                     walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?;
-                    walk.widen();
+                    walk.grow_limit();
                 }
             }
         }
     }
 
+    /// Returns a page of live keys. At [`Depth::Whole`] it also returns the [`short_value`] of
+    /// each.
     pub async fn list_bucket(
         &self,
         bucket: BucketId,
@@ -214,24 +243,26 @@ impl Keys {
         let mut keys = Vec::new();
         let mut values = Vec::new();
         let wall_ms = WallTime::now().as_millis();
+
         let take = |entry: Entry, listed| {
             if keys.len() == limit {
-                return Taken::Full;
+                return Offer::PageFull;
             }
             keys.push(listed);
             if depth == Depth::Whole {
                 values.push(short_value(&entry.object, wall_ms));
             }
-            Taken::Yes
+            Offer::Taken
         };
+
         let next = self
             .walk_page(bucket, (range, None), (depth, limit), take)
             .await?;
         Ok((Page { keys, next }, values))
     }
 
-    /// A page of the keys within a range and its bounds. With values it ends when they reach
-    /// [`PAGE_VALUE_BYTES`].
+    /// Returns a page of the keys within a range and its bounds. A page with values ends when they
+    /// reach [`PAGE_VALUE_BYTES`].
     pub async fn list_between(
         &self,
         bucket: &str,
@@ -248,20 +279,8 @@ impl Keys {
             .named(bucket)?
             .id;
         range.narrow_prefix(&bounds);
+        let end = range.apply_bounds(bounds);
 
-        let Bounds { from, before } = bounds;
-        let end = match range.way {
-            Way::Forward => {
-                range.after = range
-                    .after
-                    .max(from.as_deref().map(key_before).unwrap_or_default());
-                before
-            }
-            Way::Back => {
-                range.after = before.into_iter().fold(range.after, Ord::min);
-                from.as_deref().map(key_before)
-            }
-        };
         let mut found = Found::new(limit, with_values);
         let depth = if with_values {
             Depth::Whole
@@ -270,11 +289,12 @@ impl Keys {
         };
         let take = |entry: Entry, listed| {
             if found.push(listed, Arc::new(entry.object)) {
-                Taken::Yes
+                Offer::Taken
             } else {
-                Taken::Full
+                Offer::PageFull
             }
         };
+
         found.next = self
             .walk_page(bucket, (range, end), (depth, limit), take)
             .await?;
@@ -297,16 +317,18 @@ impl Keys {
             .await?
             .named(bucket)?
             .id;
+
         let mut found = Found::new(limit, true);
         let mut read = 0;
         let take = |entry: Entry, listed| {
             let is_hit = test(entry.key(), &entry.object);
             if is_hit && !found.push(listed, Arc::new(entry.object)) {
-                return Taken::Full;
+                return Offer::PageFull;
             }
             read += 1;
-            if is_hit { Taken::Yes } else { Taken::No }
+            if is_hit { Offer::Taken } else { Offer::Skipped }
         };
+
         found.next = self
             .walk_page(bucket, (range, None), (Depth::Whole, limit), take)
             .await?;
@@ -320,20 +342,20 @@ impl Keys {
         bucket: BucketId,
         (range, end): (Range, Option<Vec<u8>>),
         (depth, limit): (Depth, usize),
-        mut take: impl FnMut(Entry, Listed) -> Taken,
+        mut take: impl FnMut(Entry, Listed) -> Offer,
     ) -> Result<Option<Vec<u8>>, NodeError> {
-        let turn = Arc::new(self.0.permits.list_turn().await?);
-        let until = SteadyTime::now() + OPERATION_BUDGET;
+        let permit = Arc::new(self.0.permits.list_turn().await?);
+        let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let skip_until = SteadyTime::now() + SKIPPING_TIME_MAX;
         let way = range.way;
         let wall_ms = WallTime::now().as_millis();
         let mut has_skipped = false;
-        let mut passed = None;
-        let mut taken = None;
+        let mut last_visited = None;
+        let mut last_taken = None;
         let user_key = |key: &IndexKey| key.user_key().to_vec();
 
         // One extra row shows whether more follow.
-        let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
+        let mut walk = Joined::new(self, bucket, range, depth, limit + 1, permit);
         loop {
             match walk.ready() {
                 Ready::Entry(entry)
@@ -347,25 +369,30 @@ impl Keys {
                         size,
                         at_ms,
                     });
-                    match listed.map_or(Taken::No, |listed| take(*entry, listed)) {
-                        Taken::Full => return Ok(taken.as_ref().map(user_key)),
-                        Taken::Yes => taken = Some(key.clone()),
-                        Taken::No => has_skipped = true,
+
+                    let offer = match listed {
+                        Some(listed) => take(*entry, listed),
+                        None => Offer::Skipped,
+                    };
+                    match offer {
+                        Offer::PageFull => return Ok(last_taken.as_ref().map(user_key)),
+                        Offer::Taken => last_taken = Some(key.clone()),
+                        Offer::Skipped => has_skipped = true,
                     }
-                    passed = Some(key);
+                    last_visited = Some(key);
                 }
                 Ready::Entry(_) | Ready::End => return Ok(None),
-                Ready::Wanting if has_skipped && SteadyTime::now() >= skip_until => {
-                    return Ok(passed.as_ref().map(user_key));
+                Ready::NeedsFill if has_skipped && SteadyTime::now() >= skip_until => {
+                    return Ok(last_visited.as_ref().map(user_key));
                 }
-                Ready::Wanting => {
+                Ready::NeedsFill => {
                     if has_skipped {
-                        walk.widen();
+                        walk.grow_limit();
                     }
-                    match walk.fill(until).await {
-                        // The page is complete up to that key.
-                        Err(NodeError::TooSlow { .. }) if passed.is_some() => {
-                            return Ok(passed.as_ref().map(user_key));
+                    match walk.fill(deadline).await {
+                        // The page is complete up to the last visited key, so return it short.
+                        Err(NodeError::TooSlow { .. }) if last_visited.is_some() => {
+                            return Ok(last_visited.as_ref().map(user_key));
                         }
                         filled => filled?,
                     }
@@ -375,14 +402,17 @@ impl Keys {
     }
 }
 
-/// The value of a key that has a single short one.
+/// Returns the value of a key if it has exactly one, of at most `SHORT_BYTES_MAX` bytes.
 pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
     let mut bodies = object
         .siblings
         .iter()
         .filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
-    bodies
-        .next()
-        .filter(|body| body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none())
-        .cloned()
+
+    let body = bodies.next()?;
+    if body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none() {
+        Some(body.clone())
+    } else {
+        None
+    }
 }

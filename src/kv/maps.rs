@@ -19,7 +19,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Object};
 
 use super::Keys;
-use super::coordinator::read::Level;
+use super::coordinator::read::ReadLevel;
 use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
@@ -27,11 +27,12 @@ use ringfort_runtime::error::NodeError;
 /// How long a read waits for a quorum that it does not strictly need.
 pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
 
-fn unfit(why: String) -> NodeError {
-    NodeError::BadPatch(why)
+fn bad_patch(reason: String) -> NodeError {
+    NodeError::BadPatch(reason)
 }
 
-/// Whether a patch is for strong fields.
+/// Whether a patch changes strong fields. Fails if it mixes strong and merged fields, or sets
+/// bounds on a merged one.
 fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, NodeError> {
     let is_named = |path: &[String]| {
         names
@@ -40,17 +41,19 @@ fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, No
     };
     let (strong, merged): (Vec<_>, Vec<_>) =
         patch.edits.iter().partition(|(path, _)| is_named(path));
+
     if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
         let [strong, merged] = [strong, merged].map(|path| patch::named(path));
-        return Err(unfit(format!(
+        return Err(bad_patch(format!(
             "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
         )));
     }
+
     match merged
         .iter()
         .find(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
     {
-        Some((path, _)) => Err(unfit(format!(
+        Some((path, _)) => Err(bad_patch(format!(
             "{} is not strong, so no machine could keep `least` or `most`; create the bucket with `--field NAME=strong`",
             patch::named(path)
         ))),
@@ -59,7 +62,7 @@ fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, No
 }
 
 impl Keys {
-    /// Writes to a `map` bucket, and refuses a patch for any other.
+    /// Writes to a `map` bucket. Refuses a patch for a bucket of any other kind.
     pub(super) async fn put_record(
         &self,
         view: &View,
@@ -70,33 +73,33 @@ impl Keys {
     ) -> Result<Receipt, NodeError> {
         if bucket.definition.kind != Kind::Map {
             let kind = bucket.definition.kind.name();
-            return Err(unfit(format!(
+            return Err(bad_patch(format!(
                 "PATCH needs a bucket of kind map, and this one is of kind {kind}; PUT the whole value"
             )));
         }
         if options.if_absent || options.if_match.is_some() {
             return Err(Refusal::ConditionOnMap.into());
         }
+
         let strong = view.state.strong_fields(bucket.id);
-        if let Some(why) = options
-            .ttl_ms
-            .and_then(|_| view.state.why_no_ttl(bucket.id))
+        if options.ttl_ms.is_some()
+            && let Some(reason) = view.state.why_no_ttl(bucket.id)
         {
             return Err(NodeError::OutOfRange {
                 field: "ttl",
-                reason: why.to_owned(),
+                reason: reason.to_owned(),
             });
         }
-        let for_strong = WriteOptions {
+
+        let strong_options = WriteOptions {
             idempotency: options.idempotency.clone(),
             ..WriteOptions::default()
         };
         match (&action, strong) {
             (Action::Patch(patch), _) => {
                 let is_strong = is_strong(patch, strong.map(|(names, _)| names))?;
-                let written = match strong.filter(|_| is_strong) {
-                    Some((_, strong)) => self
-                        .put_into(view, strong, key, action.clone(), for_strong)
+                let written = if is_strong && let Some((_, strong)) = strong {
+                    self.put_into(view, strong, key, action.clone(), strong_options)
                         .await
                         .map(|receipt| {
                             let context = token::encode(
@@ -109,33 +112,34 @@ impl Keys {
                                 etag: None,
                                 ..receipt
                             }
-                        }),
-                    None => {
-                        self.put_into(view, bucket, key, action.clone(), options)
-                            .await
-                    }
+                        })
+                } else {
+                    self.put_into(view, bucket, key, action.clone(), options)
+                        .await
                 };
-                written.map_err(|error| name_field(error, patch))
+                written.map_err(|error| add_field_name(error, patch))
             }
             (Action::Put { body, .. }, Some((names, _))) => {
                 if let Some((path, _)) = map::split(&map::normal(&body.0)?, names).1.edits.first() {
                     let field = patch::named(path);
-                    return Err(unfit(format!(
+                    return Err(bad_patch(format!(
                         "{field} is strong, and a PUT replaces only the other fields; PATCH it"
                     )));
                 }
                 self.put_into(view, bucket, key, action, options).await
             }
             (Action::Delete, Some((_, strong))) => {
-                // The merged fields go first, because many things can refuse that half, such as a
-                // full log. The other half needs only a majority, and this read shows that there is
-                // one.
+                // The merged fields are deleted first, because many things can refuse that half,
+                // such as a full log. The strong half needs only a majority, and this read shows
+                // that there is one.
                 self.read_strong(&IndexKey::new(strong.id, key)).await?;
                 let receipt = self.put_into(view, bucket, key, action, options).await?;
-                let rest = self
-                    .put_into(view, strong, key, Action::Delete, for_strong)
+
+                let strong_result = self
+                    .put_into(view, strong, key, Action::Delete, strong_options)
                     .await;
-                rest.map(|_| receipt)
+                strong_result
+                    .map(|_| receipt)
                     .map_err(|_half_done| NodeError::OutcomeUnknown {
                         acked_by: Vec::new(),
                     })
@@ -160,6 +164,7 @@ impl Keys {
         let Some((names, strong)) = view.state.strong_fields(bucket.id) else {
             return merged.await;
         };
+
         let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
         let merged = merged?.unwrap_or_else(|| self.value_of(&index_key, Arc::default()));
         let (strong, unavailable) = match strong {
@@ -167,6 +172,7 @@ impl Keys {
             Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
             Err(_) => (None, names.iter().cloned().collect()),
         };
+
         let object = map::joined(
             Some(&merged.object),
             strong.as_deref(),
@@ -180,18 +186,19 @@ impl Keys {
         }))
     }
 
-    /// Whether so many owners are known to be down that asking them would only cost time.
+    /// Whether so many owners are known to be down that a quorum read would only cost time.
     pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
         let Some(known) = view.bucket(key.bucket()) else {
             return false;
         };
+
         let rule = view.assignment(key.partition()).reads(known.numbers);
-        rule.owners
+        let live_owners = rule
+            .owners
             .iter()
-            .filter(|owner| self.0.cluster.is_up(**owner))
-            .count()
-            < rule.need
+            .filter(|owner| self.0.cluster.is_up(**owner));
+        live_owners.count() < rule.need
     }
 
     /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a
@@ -204,7 +211,7 @@ impl Keys {
             match self
                 .read_object(
                     key,
-                    Level::default(),
+                    ReadLevel::default(),
                     SteadyTime::now() + OPTIONAL_QUORUM_BUDGET,
                 )
                 .await
@@ -217,9 +224,9 @@ impl Keys {
             .await
     }
 
-    /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all
-    /// live owners if the first answer lacks one of `writes`, because a log entry can be taken
-    /// before its write has reached a quorum.
+    /// Reads a key so that it sees every acknowledged write, even in a bucket whose normal reads
+    /// may miss one. It reads all live owners if the first result lacks one of `writes`, because a
+    /// log entry can be taken before its write has reached a quorum.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,
@@ -232,14 +239,17 @@ impl Keys {
             .reads(bucket.numbers)
             .owners
             .len();
+
+        // A read of this many owners overlaps every write quorum.
         let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
-            let level = Level {
+            let level = ReadLevel {
                 r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(),
-                ..Level::default()
+                ..ReadLevel::default()
             };
             self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
         };
+
         let found = read(0).await?;
         if writes.iter().all(|dot| {
             found
@@ -248,16 +258,18 @@ impl Keys {
         }) {
             return Ok(found);
         }
+
         read(self.0.cluster.live_owners(key).len()).await
     }
 }
 
-fn name_field(error: NodeError, patch: &Patch) -> NodeError {
+/// Replaces the index of a refused edit with the name of its field, for the client.
+fn add_field_name(error: NodeError, patch: &Patch) -> NodeError {
     if let NodeError::Refused(Refusal::Field {
-        edit: Some(nth),
+        edit: Some(edit_index),
         fault,
     }) = error
-        && let Some((path, _)) = patch.edits.get(usize::from(nth))
+        && let Some((path, _)) = patch.edits.get(usize::from(edit_index))
     {
         return NodeError::Field {
             named: patch::named(path),

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use crate::Keys;
-use crate::entries::Logged;
+use crate::entries::LogEntry;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId};
-use ringfort_base::limits::{KEYED_OP_TTL, MEMORY_GRACE};
+use ringfort_base::limits::{KEYED_OP_TTL, OP_ID_GRACE};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::change_log::change::{Cause, Change};
@@ -28,35 +28,38 @@ use ringfort_store::partition::{Decision, Next, Pending};
 
 /// How an update is applied.
 #[derive(Clone, Copy)]
-pub enum Rule<'a> {
+pub enum MintRule<'a> {
     Always,
-    /// Apply it with this stamp, even below the stored version.
+    /// Apply the update with this stamp, even below the stored version.
     At(Stamp),
     /// Skip the update if the stored object passes this test.
     Unless(&'a dyn Fn(&Object) -> bool),
-    /// Apply it again, above a higher stamp that another owner holds. `repeats` is the version that
-    /// the first round found, if that round was itself a retry.
+    /// Apply the update again, above a higher stamp that another owner holds. `repeats` is the
+    /// version that the first round found, if that round was itself a retry.
     Above {
         stamp: Stamp,
         repeats: Option<Dot>,
     },
 }
 
+/// The version that a write has created.
 pub struct Version {
     /// The whole object with this version in it.
     pub object: Arc<Object>,
     pub dot: Dot,
     pub context: Context,
     pub stamp: Stamp,
-    /// An earlier try of the same operation made it.
+    /// Whether an earlier attempt of the same operation created the version.
     pub is_repeat: bool,
-    /// The siblings that it replaced. Only for a log, and not in an `lww` bucket.
+    /// The siblings that the version replaced. They are recorded only for the change log of a
+    /// `siblings` bucket.
     pub replaces: Vec<(Stamp, Dot)>,
-    /// None if the bucket has no sink.
-    pub(crate) entry: Option<Box<Logged>>,
+    /// The entry for the change log. `None` if the bucket has no sink.
+    pub(crate) entry: Option<Box<LogEntry>>,
 }
 
 impl Version {
+    /// Describes this version for the change log.
     fn change(&self, index_key: &IndexKey, update: &Update) -> Change {
         if update.kind == Kind::Map {
             let key = Blob(index_key.user_key().to_vec().into());
@@ -67,6 +70,7 @@ impl Version {
                 WallTime::now().as_millis(),
             );
         }
+
         let stored = self
             .object
             .siblings
@@ -85,19 +89,22 @@ impl Version {
     }
 }
 
+/// Returns the siblings of `old` that `new` no longer has.
 fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
-    let gone = old
+    let removed = old
         .siblings
         .iter()
         .filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
-    gone.map(|sibling| (sibling.stamp, sibling.dot)).collect()
+    removed
+        .map(|sibling| (sibling.stamp, sibling.dot))
+        .collect()
 }
 
 /// An update that is in this node's journal or queued for it.
 pub(super) struct Minted {
-    /// None if the [`Rule`] left the key as it is.
+    /// `None` if the [`MintRule`] left the key as it is.
     pub version: Option<Version>,
-    /// None if there is nothing to wait for.
+    /// The journal's pending sync. `None` if there is nothing to wait for.
     pub pending: Option<Pending>,
 }
 
@@ -110,13 +117,14 @@ impl Keys {
         view: &View,
         key: &IndexKey,
         update: &Update,
-        rule: Rule<'_>,
+        rule: MintRule<'_>,
     ) -> Result<Minted, NodeError> {
         let log = view.log_of(key.bucket());
-        let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
+        let space = self.check_space_for_write(key, update, rule, log.map(|(log, _)| log));
+
         let (pending, version) = self.0.store.update(key, |old, next| {
             let above = next.above.max(view.state.stamp_floor(key.bucket()));
-            let fixed = if let Rule::At(stamp) = rule {
+            let fixed = if let MintRule::At(stamp) = rule {
                 Some(stamp)
             } else {
                 None
@@ -129,12 +137,15 @@ impl Keys {
                 actor: new.actor,
                 counter: new.counter,
             };
+
             let outcome = match rule {
-                Rule::Unless(is_there) if old.is_some_and(is_there) => {
+                MintRule::Unless(is_present) if old.is_some_and(is_present) => {
                     return Decision::Confirm(Ok(None));
                 }
-                Rule::Always | Rule::At(_) | Rule::Unless(_) => apply::apply(old, update, new),
-                Rule::Above { stamp, repeats } => {
+                MintRule::Always | MintRule::At(_) | MintRule::Unless(_) => {
+                    apply::apply(old, update, new)
+                }
+                MintRule::Above { stamp, repeats } => {
                     let empty = Object::default();
                     let old = old.unwrap_or(&empty);
                     if repeats.is_some_and(|first| !apply::may_remint_repeat(old, update, first)) {
@@ -148,9 +159,10 @@ impl Keys {
                     }
                 }
             };
-            match (outcome, room) {
-                // Room is checked this late so that a retry of a stored write succeeds even on a
-                // full disk.
+
+            match (outcome, space) {
+                // A lack of space counts only now, so that a retry of a stored write succeeds even
+                // on a full disk.
                 (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
                 (
                     Outcome::Applied {
@@ -161,10 +173,12 @@ impl Keys {
                     Ok(()),
                 ) => {
                     let object = Arc::new(object);
-                    let replaces = old
-                        .filter(|_| log.is_some() && update.kind == Kind::Siblings)
-                        .map(|old| replaced(old, &object))
-                        .unwrap_or_default();
+                    let replaces = match old {
+                        Some(old) if log.is_some() && update.kind == Kind::Siblings => {
+                            replaced(old, &object)
+                        }
+                        Some(_) | None => Vec::new(),
+                    };
                     let version = Version {
                         object,
                         dot,
@@ -195,31 +209,42 @@ impl Keys {
                         replaces: Vec::new(),
                         entry: None,
                     };
-                    let is_answered = || self.0.answered.find((key.bucket(), update.op)).is_some();
-                    self.decide(key, update, log.filter(|_| !is_answered()), version)
+
+                    // An attempt that got a response has its log entry already.
+                    let op = (key.bucket(), update.op);
+                    let log = match log {
+                        Some(_) if self.0.recent_responses.find(op).is_some() => None,
+                        log => log,
+                    };
+                    self.decide(key, update, log, version)
                 }
                 (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }
         })?;
+
         Ok(Minted {
             version: version?,
             pending,
         })
     }
 
-    fn check_room(
+    fn check_space_for_write(
         &self,
         key: &IndexKey,
         update: &Update,
-        rule: Rule<'_>,
+        rule: MintRule<'_>,
         log: Option<BucketId>,
     ) -> Result<(), NodeError> {
         // A write whose first round is stored must continue.
-        if matches!(rule, Rule::Above { .. }) {
+        if matches!(rule, MintRule::Above { .. }) {
             return Ok(());
         }
-        log.map_or(Ok(()), |log| self.check_log_room(log))?;
-        // Deletes and progress records free space.
+
+        if let Some(log) = log {
+            self.check_log_room(log)?;
+        }
+
+        // Deletes and progress records free space, so a full disk accepts them.
         let is_progress =
             entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
         if update.action == Action::Delete || is_progress {
@@ -229,8 +254,9 @@ impl Keys {
         }
     }
 
-    /// A retry that this node has not answered gets a log entry too: its value may have arrived by
-    /// repair, without one.
+    /// Decides what the store writes: the object unless it is a repeat, and an entry if `log` is
+    /// given. A retry to which this node has not responded gets an entry too, because its value may
+    /// have arrived by repair, without one.
     fn decide(
         &self,
         key: &IndexKey,
@@ -245,9 +271,10 @@ impl Keys {
                 None => Decision::Confirm(Ok(Some(version))),
             };
         };
-        let logged = self.new_entry(to, key.partition(), &version.change(key, update));
-        let entry = Box::new((logged.key.clone(), Arc::clone(&logged.object)));
-        version.entry = Some(Box::new(logged));
+
+        let log_entry = self.new_entry(to, key.partition(), &version.change(key, update));
+        let entry = Box::new((log_entry.key.clone(), Arc::clone(&log_entry.object)));
+        version.entry = Some(Box::new(log_entry));
         Decision::Log(entry, object, Ok(Some(version)))
     }
 
@@ -259,16 +286,16 @@ impl Keys {
         update: &Update,
         version: &mut Version,
     ) -> Result<Option<Pending>, NodeError> {
-        let logged = self.new_entry(to, key.partition(), &version.change(key, update));
-        let (pending, ()) = self.0.store.update(&logged.key, |_, _| {
-            Decision::Store(Arc::clone(&logged.object), ())
+        let log_entry = self.new_entry(to, key.partition(), &version.change(key, update));
+        let (pending, ()) = self.0.store.update(&log_entry.key, |_, _| {
+            Decision::Store(Arc::clone(&log_entry.object), ())
         })?;
-        version.entry = Some(Box::new(logged));
+        version.entry = Some(Box::new(log_entry));
         Ok(pending)
     }
 
-    /// The object of a restored key, for a merge. It has an actor of its own, because no partition
-    /// counts its dots.
+    /// Builds the object of a restored key, for a merge. It has an actor of its own, because no
+    /// partition counts its dots.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -283,6 +310,7 @@ impl Keys {
             node: self.me(),
             incarnation: Incarnation(random),
         };
+
         let now_ms = WallTime::now().as_millis();
         let view = self.view();
         let floor = view.state.stamp_floor(key.bucket());
@@ -306,10 +334,11 @@ impl Keys {
             stamp_ms: self.stamp_ms(view, key.bucket()),
             fixed: None,
             now_ms: WallTime::now().as_millis(),
-            behind_ms: update
-                .action
-                .ttl_ms()
-                .map_or(0, |_| self.0.cluster.own_clock_behind_ms()),
+            behind_ms: if update.action.ttl_ms().is_some() {
+                self.0.cluster.own_clock_behind_ms()
+            } else {
+                0
+            },
             above,
             memory: memory(),
             keyed_adds: if update.kind == Kind::Map {
@@ -320,7 +349,7 @@ impl Keys {
         }
     }
 
-    /// The time that orders new versions in a bucket.
+    /// Returns the time that orders new versions in a bucket.
     pub fn stamp_ms(&self, view: &View, bucket: BucketId) -> u64 {
         let offset_ms = if view.is_linked(bucket) {
             view.state.sections.site.clock_offset_ms
@@ -331,29 +360,30 @@ impl Keys {
     }
 
     fn keyed_adds(&self, view: &View, key: &IndexKey) -> KeyedAdds {
-        let Some(known) = view
-            .bucket(key.bucket())
-            .filter(|_| view.state.level() >= Level::FOUR)
-        else {
+        let Some(known) = view.bucket(key.bucket()) else {
             return KeyedAdds::Unnoted;
         };
+        if view.state.level() < Level::FOUR {
+            return KeyedAdds::Unnoted;
+        }
 
-        // An owner that has been up for this long has passed on what only it had.
+        // An owner that has been up for this long has passed on the writes that only it had.
         let up_since_ms = SteadyTime::now()
             .as_millis()
             .saturating_sub(time::millis(KEYED_OP_TTL));
         let peers = self.0.cluster.peer_status();
-        let is_settled = |owner: NodeId| {
+        let is_stable = |owner: NodeId| {
             owner == self.me()
                 || peers
                     .get(&owner)
                     .is_some_and(|peer| peer.status == Status::Up && peer.since_ms <= up_since_ms)
         };
-        let are_all_settled = view
+
+        let are_all_stable = view
             .assignment(key.partition())
             .write_owners(known.numbers)
-            .all(is_settled);
-        if are_all_settled && !view.is_linked(key.bucket()) {
+            .all(is_stable);
+        if are_all_stable && !view.is_linked(key.bucket()) {
             KeyedAdds::Noted
         } else {
             KeyedAdds::Retained
@@ -361,11 +391,12 @@ impl Keys {
     }
 }
 
-/// The time by which stored operation ids expire, and whether this process has only just started.
+/// Returns the time by which stored operation ids expire, and whether this process has only just
+/// started.
 pub fn memory() -> Memory {
     let now = SteadyTime::now();
     Memory {
         now_ms: now.as_millis(),
-        just_begun: now.since(SteadyTime::origin()) < MEMORY_GRACE,
+        just_begun: now.since(SteadyTime::origin()) < OP_ID_GRACE,
     }
 }

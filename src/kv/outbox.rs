@@ -1,6 +1,6 @@
 //! Writes the strong keys of a bucket with a sink, and moves their versions to its log.
-//! [`ringfort_proto::kv::strong::outbox`] explains the steps, and `features/sinks/outboxes.rs`
-//! finds what a writer has left.
+//! [`ringfort_proto::kv::strong::outbox`] explains the steps, and `features/sinks/outboxes.rs` logs
+//! the versions that a writer has left behind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,16 @@ use ringfort_proto::kv::strong::outbox::Trim;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A write holds a place for every so many bytes until its version is logged, so writers cannot
-/// outrun the log.
-pub(crate) const PLACES: usize = 1024;
-const PLACE_BYTES: usize = 16 << 10;
-/// Between the tries of a write that has met a full outbox. Its writers empty it within a few
-/// syncs.
-const FULL_PAUSES_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
+/// A write holds one permit, and one more for each [`BYTES_PER_PERMIT`] of its value, until its
+/// version is logged. Writers therefore cannot outrun the log.
+pub(crate) const UNLOGGED_PERMITS: usize = 1024;
+const BYTES_PER_PERMIT: usize = 16 << 10;
+/// The delays between the attempts of a write that has met a full outbox. The outbox's writers
+/// empty it within a few syncs.
+const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
+    /// Writes a strong key, and logs the new version in the background.
     pub(crate) async fn write_and_log(
         &self,
         key: &IndexKey,
@@ -53,7 +54,7 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // Only the owners know what these leave, and they log it.
+            // Only the owners know the value that these operations leave, so they log it.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)
@@ -61,44 +62,48 @@ impl Keys {
                 return self.0.strong.write(key, write).await;
             }
         };
-        let places = Arc::clone(&self.0.unlogged)
-            .acquire_many_owned((1 + bytes / PLACE_BYTES).try_into().unwrap_or(1));
-        let places = timeout(ANSWER_BUDGET, places)
+
+        let permits = Arc::clone(&self.0.unlogged_permits)
+            .acquire_many_owned((1 + bytes / BYTES_PER_PERMIT).try_into().unwrap_or(1));
+        let permits = timeout(ANSWER_BUDGET, permits)
             .await
             .ok()
             .and_then(Result::ok)
             .ok_or(NodeError::Busy)?;
-        let mut pauses_ms = FULL_PAUSES_MS.into_iter();
+
+        let mut delays_ms = RETRY_DELAYS_MS.into_iter();
         let written = loop {
             match (
                 self.0.strong.write(key, write.clone()).await,
-                pauses_ms.next(),
+                delays_ms.next(),
             ) {
-                (Err(NodeError::OutboxFull), Some(pause_ms)) => {
-                    sleep(Duration::from_millis(pause_ms)).await
+                (Err(NodeError::OutboxFull), Some(delay_ms)) => {
+                    sleep(Duration::from_millis(delay_ms)).await
                 }
                 (written, _) => break written?,
             }
         };
+
         let version = Sibling {
             dot: written.dot,
             stamp: written.stamp,
             expires_ms: None,
             content,
         };
-        self.clone().log_later(key.clone(), version, places);
+        self.clone()
+            .log_in_background(key.clone(), version, permits);
         Ok(written)
     }
 
-    fn log_later(self, key: IndexKey, version: Sibling, places: OwnedSemaphorePermit) {
+    fn log_in_background(self, key: IndexKey, version: Sibling, permits: OwnedSemaphorePermit) {
         worker::spawn_for_request("outbox", async move {
-            let _else_an_owner_finishes = Box::pin(self.log_versions(&key, vec![version])).await;
-            drop(places);
+            let _owners_retry_on_failure = Box::pin(self.log_versions(&key, vec![version])).await;
+            drop(permits);
         });
     }
 
-    /// Logs chosen versions, and trims them from their outbox. A full log takes them too, because
-    /// they are acknowledged.
+    /// Logs chosen versions, and trims them from their outbox. Even a full log accepts them,
+    /// because they are already acknowledged.
     pub async fn log_versions(
         &self,
         key: &IndexKey,
@@ -113,10 +118,11 @@ impl Keys {
             logged: versions.iter().map(|version| version.dot).collect(),
             sink: to.map(|(_, sink)| sink),
         };
+
         if let Some((log, sink)) = to {
-            let changes = versions
-                .into_iter()
-                .map(|it| Change::of_strong(key.user_key(), it, WallTime::now().as_millis()));
+            let changes = versions.into_iter().map(|version| {
+                Change::of_strong(key.user_key(), version, WallTime::now().as_millis())
+            });
             try_join_all(
                 changes.map(|change| {
                     self.log_for((log, Addressees::UpTo(sink)), key.bucket(), change)
@@ -124,6 +130,7 @@ impl Keys {
             )
             .await?;
         }
+
         self.0.strong.trim(key, trim).await.map(drop)
     }
 }

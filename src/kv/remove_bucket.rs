@@ -31,10 +31,11 @@ impl Keys {
                     )
                     .await?;
             }
-            // The restore has not created it yet.
+            // The restore has not created the bucket yet.
             Err(NodeError::Restoring { .. }) => {}
             Err(error) => return Err(error),
         }
+
         let restore = self
             .0
             .control
@@ -42,17 +43,18 @@ impl Keys {
             .unfinished_restores()
             .find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
-            let give_up = restore.retaining(|closed| closed != name);
+            let cancel_restore = restore.retaining(|closed| closed != name);
             self.0
                 .control
                 .submit_with_record(
                     caller,
                     AuditAction::Restore,
                     format!("gives up the restore of `{name}`"),
-                    give_up,
+                    cancel_restore,
                 )
                 .await?;
         }
+
         tracing::info!(
             bucket = name,
             at = WallTime::now().rfc3339(),

@@ -1,5 +1,5 @@
-//! Answers requests of other nodes about partitions that this node owns: it merges what they send,
-//! answers from what is durable, and refuses what belongs to an older epoch.
+//! Handles requests of other nodes about partitions that this node owns. It merges what they send,
+//! responds with what is durable, and refuses requests from an older epoch.
 
 use std::sync::Arc;
 
@@ -26,13 +26,13 @@ use ringfort_store::partition::merge::Merging;
 use ringfort_store::partition::open::DiskStore;
 
 /// A merge that is not yet known to be durable.
-struct Started {
+struct PendingMerge {
     partition: PartitionId,
     epoch: u64,
     merging: Merging,
 }
 
-/// This node as an owner of keys.
+/// Serves the requests that this node gets as an owner of keys.
 pub struct Replica {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -50,20 +50,24 @@ impl Replica {
         }
     }
 
-    /// A summary of what this node holds durably for a key.
+    /// Summarizes what this node holds durably for a key.
     pub fn holding(&self, key: &IndexKey) -> Holding {
         let object = match self.store.read(key) {
             Ok(Some(object)) => object,
             Ok(None) => return Holding::Nothing,
             Err(_damaged) => return Holding::Damaged,
         };
+
         let now_ms = WallTime::now().as_millis();
         let bodies = object
             .live(now_ms)
             .filter_map(|sibling| sibling.live(now_ms));
-        let (values, size) = bodies.fold((0, 0), |(values, size), (_, body)| {
-            (values + 1, size + body.0.len() as u64)
-        });
+        let (mut values, mut size) = (0, 0);
+        for (_, body) in bodies {
+            values += 1;
+            size += body.0.len() as u64;
+        }
+
         Holding::Object {
             digest: object.fingerprint(),
             size,
@@ -71,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// Reports [`Self::holding`] for diagnostics. Only an owner answers, so that the remains of a
+    /// Reports [`Self::holding`] for diagnostics. Only an owner does, so that the remains of a
     /// partition that has moved are not mistaken for a replica.
     pub fn show(&self, view: &View, key: &WireKey) -> Response {
         let Some(key) = key.get() else {
@@ -86,20 +90,21 @@ impl Replica {
         {
             return Response::Refused(Why::NotOwner);
         }
+
         Response::Where(self.holding(&key))
     }
 
-    /// The durable object of a key. Other owners can serve one that is damaged here.
+    /// Returns the durable object of a key. It refuses a damaged one, which other owners can serve.
     pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, Why> {
+        let key = key
+            .get()
+            .ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
         self.store
-            .read_sealed(
-                &key.get()
-                    .ok_or_else(|| self.refuse(PeerError::MalformedKey))?,
-            )
+            .read_sealed(&key)
             .map_err(|error| self.refuse(error.into()))
     }
 
-    /// The context of the durable object, for a reader in this epoch.
+    /// Returns the context of the durable object, for a reader in this epoch.
     pub fn context(&self, view: &View, key: &WireKey, epoch: u64) -> Result<Option<Context>, Why> {
         let key = key
             .get()
@@ -107,6 +112,7 @@ impl Replica {
         if view.assignment(key.partition()).is_over(epoch) {
             return Err(Why::Stale);
         }
+
         self.store
             .read_context(&key)
             .map_err(|error| self.refuse(error.into()))
@@ -120,34 +126,36 @@ impl Replica {
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
         let clocks = (sent_ms, SteadyTime::now());
         let start = |merge| self.start_merge(view, &merge, clocks);
-        let mut all: Vec<_> = self
+        let mut results: Vec<_> = self
             .store
             .journal()
             .together(|| merges.into_iter().map(start).collect());
-        // The newest record goes first, so that the task wakes once.
-        for one in all.iter_mut().rev() {
-            if let Some(pending) = one
+
+        // Await the newest record first, so that the task wakes only once.
+        for result in results.iter_mut().rev() {
+            if let Some(pending) = result
                 .as_mut()
                 .ok()
                 .and_then(|started| started.merging.pending.take())
                 && pending.durable().await.is_err()
             {
-                *one = Err(Merged::Refused);
+                *result = Err(Merged::Refused);
             }
         }
+
         // Meanwhile this node may have adopted a newer layout and handed the partition to its new
         // owners without this object. The merge must then not count under the old rules.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
-        let outcome = |one| match one {
-            Ok(Started {
+        let to_merged = |result| match result {
+            Ok(PendingMerge {
                 partition, epoch, ..
             }) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,
-            Ok(Started { merging, .. }) => Merged::Held(merging.top),
+            Ok(PendingMerge { merging, .. }) => Merged::Held(merging.top),
             Err(refused) => refused,
         };
-        all.into_iter().map(outcome).collect()
+        results.into_iter().map(to_merged).collect()
     }
 
     fn start_merge(
@@ -155,18 +163,21 @@ impl Replica {
         view: &View,
         merge: &Merge,
         (sent_ms, now): (u64, SteadyTime),
-    ) -> Result<Started, Merged> {
+    ) -> Result<PendingMerge, Merged> {
         let key = merge.key.get().ok_or(Merged::Refused)?;
         if view.assignment(key.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
         }
+
         let Known { kind, .. } = view.bucket(key.bucket()).ok_or(Merged::Refused)?;
         let mut object = merge
             .object
             .open(&key)
             .map_err(|_damaged| Merged::Refused)?;
         object.rebase(sent_ms, now.as_millis());
-        // The rebase changes only remembered operations.
+
+        // The rebase changes only remembered operations. Without any, the store can reuse the
+        // sender's encoding.
         let sealed = object.ops.is_empty().then_some(&merge.object);
         match self
             .store
@@ -175,9 +186,9 @@ impl Replica {
             Ok(Merging { pending, top }) => {
                 let merging = Merging {
                     pending,
-                    top: top.filter(|_| kind == Kind::Lww),
+                    top: if kind == Kind::Lww { top } else { None },
                 };
-                Ok(Started {
+                Ok(PendingMerge {
                     partition: key.partition(),
                     epoch: merge.epoch,
                     merging,
@@ -190,9 +201,9 @@ impl Replica {
         }
     }
 
-    /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards
-    /// the write again.
-    pub fn take_forward(
+    /// Coordinates a write that another node forwarded, and sends the result later as a notice.
+    /// Only an owner may do so, and it never forwards the write again.
+    pub fn handle_forwarded_write(
         &self,
         from: NodeId,
         view: &View,
@@ -204,6 +215,7 @@ impl Replica {
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
         }
+
         let Forwarded {
             job,
             key,
@@ -226,12 +238,13 @@ impl Replica {
         {
             return Response::Refused(Why::NotOwner);
         }
-        let kept = if keyed {
+
+        let op_ttl = if keyed {
             KEYED_OP_TTL
         } else {
             OPERATION_BUDGET
         };
-        let op_until_ms = Some((SteadyTime::now() + kept).as_millis());
+        let op_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
         let update = Update {
             kind,
             action,
@@ -241,7 +254,7 @@ impl Replica {
             keyed,
             op_until_ms,
         };
-        let wanted = WriteRequest {
+        let request = WriteRequest {
             key,
             update,
             w,
@@ -249,10 +262,11 @@ impl Replica {
             may_repeat: true,
             is_forwarded: true,
         };
+
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
         worker::spawn_for_request("forwarded write", async move {
-            let ended = coordinator::ended(keys.coordinate(wanted).await);
+            let ended = coordinator::to_ended(keys.coordinate(request).await);
             cluster.say(from, &Notice::Ended { job, ended });
         });
         Response::Received

@@ -1,5 +1,5 @@
-//! Reads and writes of one key: turns options into an update, applies it to the key's partition,
-//! and returns a receipt. A key that only this node owns is handled here.
+//! Reads and writes one key: turns the client's options into an update, applies it to the key's
+//! partition, and returns a receipt. This file handles a key that only this node owns, and
 //! [`coordinator`](super::coordinator) handles keys with several owners.
 
 use std::borrow::Cow;
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::Keys;
-use crate::coordinator::read::Level;
-use crate::coordinator::{Done, WriteRequest};
-use crate::mint::{Minted, Rule, Version};
+use crate::coordinator::read::ReadLevel;
+use crate::coordinator::{CompletedWrite, WriteRequest};
+use crate::mint::{MintRule, Minted, Version};
 use crate::strong::Written;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
@@ -59,31 +59,32 @@ impl OpIds {
 /// How long a receipt waits for the number of siblings.
 const COUNT_BUDGET: Duration = Duration::from_millis(100);
 
+/// The options of a write, from the headers and the query of its request.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
-    /// `Ringfort-Context`.
+    /// The header `Ringfort-Context`.
     pub context: Option<String>,
-    /// `If-None-Match: *`.
+    /// Whether the request has `If-None-Match: *`.
     pub if_absent: bool,
-    /// `If-Match`.
+    /// The ETags of `If-Match`.
     pub if_match: Option<Vec<String>>,
     /// See [`Condition::OlderThan`].
     pub if_older_than: Option<Stamp>,
-    /// `Idempotency-Key`, combined with the caller's identity so that the keys of different callers
-    /// do not collide.
+    /// The header `Idempotency-Key`, combined with the caller's identity so that the keys of
+    /// different callers do not collide.
     pub idempotency: Option<Vec<u8>>,
-    /// `?ttl=`.
+    /// The parameter `?ttl=`.
     pub ttl_ms: Option<u64>,
-    /// `?w=`.
+    /// The parameter `?w=`.
     pub w: Option<u8>,
 }
 
-/// How many owners must answer a read.
+/// How many owners must respond to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// The nearest synced owner: fast, but possibly stale.
+    /// Only the nearest synced owner is read, which is fast but may be stale.
     Local,
-    /// The bucket's R.
+    /// As many owners as the bucket's R must respond.
     #[default]
     Quorum,
     All,
@@ -91,13 +92,13 @@ pub enum Consistency {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
-    /// `?r=`.
+    /// The parameter `?r=`.
     pub r: Option<u8>,
-    /// `?consistency=`.
+    /// The parameter `?consistency=`.
     pub consistency: Consistency,
 }
 
-/// The answer to a write that is on disk.
+/// The response to a write that is on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receipt {
     /// Always `ok`.
@@ -127,7 +128,7 @@ pub struct Receipt {
 #[derive(Debug, Clone)]
 pub struct Value {
     pub object: Arc<Object>,
-    /// `Ringfort-Context`.
+    /// The token for the header `Ringfort-Context`.
     pub context: String,
     /// The wall-clock time that the read uses for expiry.
     pub now_ms: u64,
@@ -153,6 +154,7 @@ impl Keys {
         let view = self.0.control.view_with_bucket(bucket).await?;
         view.check_writable(bucket)?;
         let bucket = view.named(bucket)?;
+
         if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
             return Box::pin(self.put_record(&view, bucket, &key, action, options)).await;
         }
@@ -173,16 +175,19 @@ impl Keys {
                 "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
             return Err(NodeError::OutOfRange { field: "w", reason });
         }
+
         check_raised(
             "w",
             options.w,
             bucket.definition.w,
             bucket.definition.n,
             owners.len(),
-        )
-        .map(|()| owners)
+        )?;
+        Ok(owners)
     }
 
+    /// Writes one key of a resolved bucket. For a record, this is only its merged or only its
+    /// strong fields.
     pub(super) async fn put_into(
         &self,
         view: &View,
@@ -193,10 +198,12 @@ impl Keys {
     ) -> Result<Receipt, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let owners = Self::check_write(view, bucket, &index_key, &options)?;
+
         let w = options.w;
         let update = self.update_of(bucket, &index_key, action, options)?;
+
         let (
-            Done {
+            CompletedWrite {
                 context,
                 stamp,
                 acked_by,
@@ -204,27 +211,26 @@ impl Keys {
             etag,
             siblings,
         ) = if bucket.definition.kind.is_strong() {
-            let stores = update.action != Action::Delete;
+            let stores_value = update.action != Action::Delete;
             let (done, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
-            (done, stores.then_some(etag), None)
+            (done, stores_value.then_some(etag), None)
         } else {
-            let wanted = WriteRequest {
+            let request = WriteRequest {
                 may_repeat: false,
                 ..WriteRequest::new(index_key.clone(), update, w)
             };
-            let deadline = wanted.deadline;
-            let counts = bucket.definition.kind == Kind::Siblings;
-            let done = self.write(view, wanted).await?;
-            (
-                done,
-                None,
-                if counts {
-                    Box::pin(self.count_siblings(&index_key, deadline)).await
-                } else {
-                    None
-                },
-            )
+            let deadline = request.deadline;
+            let has_siblings = bucket.definition.kind == Kind::Siblings;
+            let done = self.write(view, request).await?;
+
+            let siblings = if has_siblings {
+                Box::pin(self.count_siblings(&index_key, deadline)).await
+            } else {
+                None
+            };
+            (done, None, siblings)
         };
+
         Ok(Receipt {
             outcome: "ok".into(),
             context: token::encode(&self.0.context_secret, &index_key, &context),
@@ -243,16 +249,18 @@ impl Keys {
         &self,
         key: &IndexKey,
         update: Update,
-    ) -> Result<(Done, String), NodeError> {
+    ) -> Result<(CompletedWrite, String), NodeError> {
         self.check_log_of(key)?;
         self.write_strong_despite_a_full_log(key, update).await
     }
 
+    /// Like [`Self::write_strong`], but does not refuse the write if the bucket's change log is
+    /// full.
     pub async fn write_strong_despite_a_full_log(
         &self,
         key: &IndexKey,
         update: Update,
-    ) -> Result<(Done, String), NodeError> {
+    ) -> Result<(CompletedWrite, String), NodeError> {
         let Update {
             action,
             condition,
@@ -260,6 +268,7 @@ impl Keys {
             keyed,
             ..
         } = update;
+
         match action {
             Action::Put {
                 ttl_ms: Some(_), ..
@@ -272,6 +281,7 @@ impl Keys {
             Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
             Action::Delete => {}
         }
+
         let archive = if action == Action::Delete {
             Box::pin(self.stored_archive(key)).await?
         } else {
@@ -283,6 +293,7 @@ impl Keys {
             condition,
             name: keyed.then_some(op),
         };
+
         let log = self.view().log_of(key.bucket());
         let Written {
             dot,
@@ -302,7 +313,7 @@ impl Keys {
         let mut context = Context::new();
         context.add(dot);
         Ok((
-            Done {
+            CompletedWrite {
                 context,
                 stamp,
                 acked_by: accepted_by,
@@ -311,7 +322,8 @@ impl Keys {
         ))
     }
 
-    /// The key and the ETag of the archive of an app's object, which holds results of its calls.
+    /// Returns the key and the ETag of the archive of an app's object, if one is stored. The
+    /// archive holds results of the object's calls.
     async fn stored_archive(
         &self,
         row: &IndexKey,
@@ -319,16 +331,13 @@ impl Keys {
         let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else {
             return Ok(None);
         };
-        Ok(self
-            .0
-            .strong
-            .read(&key)
-            .await?
-            .map(|value| (key, operation::etag(value.dot))))
+
+        let value = self.0.strong.read(&key).await?;
+        Ok(value.map(|value| (key, operation::etag(value.dot))))
     }
 
-    /// Deletes the archive of a deleted row. The condition spares that of an object that has been
-    /// created again.
+    /// Deletes the archive of a deleted row. The delete is conditional, so that it spares the
+    /// archive of an object that has been created again.
     async fn delete_archive(
         &self,
         row: &IndexKey,
@@ -337,26 +346,20 @@ impl Keys {
         let mut stored = Some(archive);
         while let Some((key, etag)) = stored {
             let condition = Condition::Matches(vec![etag]);
-            match self
-                .0
-                .strong
-                .write(
-                    &key,
-                    Operation::Write {
-                        action: Action::Delete,
-                        condition,
-                        name: None,
-                    },
-                )
-                .await
-            {
-                // A turn writes the archive after its response, so the last one may have done that
-                // just now.
+            let delete = Operation::Write {
+                action: Action::Delete,
+                condition,
+                name: None,
+            };
+            match self.0.strong.write(&key, delete).await {
+                // A call writes the archive after its response, so the last call may have changed
+                // it just now.
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
                     stored = self.stored_archive(row).await?
                 }
                 done => return done.map(drop),
             }
+
             if self.0.strong.read(row).await?.is_some() {
                 break;
             }
@@ -369,12 +372,8 @@ impl Keys {
         &self,
         key: &IndexKey,
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        Ok(self
-            .0
-            .strong
-            .read(key)
-            .await?
-            .map(|value| Arc::new(cell::plain(value))))
+        let value = self.0.strong.read(key).await?;
+        Ok(value.map(|value| Arc::new(cell::plain(value))))
     }
 
     /// Stores a value in an internal bucket, which clients cannot address.
@@ -392,7 +391,7 @@ impl Keys {
             .map(drop)
     }
 
-    /// Replaces some siblings of a key in an internal bucket.
+    /// Replaces the siblings that `replaced` covers, in a key of an internal bucket.
     pub async fn replace_internal(
         &self,
         bucket: &str,
@@ -406,10 +405,12 @@ impl Keys {
             .buckets
             .get(bucket)
             .ok_or(NodeError::BucketGone)?;
+
         let update = Update {
             basis: Basis::Read(Some(replaced)),
             ..self.update_of(bucket, key, action, WriteOptions::default())?
         };
+
         self.write(
             &view,
             WriteRequest {
@@ -432,6 +433,7 @@ impl Keys {
         else {
             return Ok(None);
         };
+
         let object = self.read_key(&IndexKey::new(id, key), None).await?;
         let wall_ms = WallTime::now().as_millis();
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
@@ -447,73 +449,84 @@ impl Keys {
             let value = Box::pin(self.0.strong.read_including(key, including.as_slice())).await?;
             return Ok(value.map(|value| Arc::new(cell::plain(value))));
         }
+
         if self.is_alone(self.view().assignment(key.partition())) {
             return Ok(self.0.store.read(key)?);
         }
+
         self.read_object(
             key,
-            Level {
+            ReadLevel {
                 including,
-                ..Level::default()
+                ..ReadLevel::default()
             },
             SteadyTime::now() + OPERATION_BUDGET,
         )
         .await
     }
 
-    /// The number of siblings on the nearest owner, if there are several.
+    /// Returns the number of siblings on the nearest owner, if there are several.
     async fn count_siblings(&self, key: &IndexKey, deadline: SteadyTime) -> Option<usize> {
         // The write is done, so the count is not worth a long wait.
         let object = timeout(COUNT_BUDGET, self.read_one(key, deadline))
             .await
             .ok()?
             .ok()??;
-        Some(object.live(WallTime::now().as_millis()).count()).filter(|count| *count > 1)
+
+        let count = object.live(WallTime::now().as_millis()).count();
+        (count > 1).then_some(count)
     }
 
     /// Writes locally, coordinates the write, or forwards it to an owner.
     pub(crate) async fn write(
         &self,
         view: &View,
-        mut wanted: WriteRequest,
-    ) -> Result<Done, NodeError> {
-        let key = &wanted.key;
+        mut request: WriteRequest,
+    ) -> Result<CompletedWrite, NodeError> {
+        let key = &request.key;
         let assignment = view.assignment(key.partition());
         let Some(known) = view.bucket(key.bucket()) else {
             return Err(NodeError::BucketGone);
         };
+
         if known.kind.is_strong() {
-            return Ok(Box::pin(self.write_strong(&wanted.key, wanted.update))
+            return Ok(Box::pin(self.write_strong(&request.key, request.update))
                 .await?
                 .0);
         }
+
         let me = self.me();
-        let stored_here = self.is_alone(assignment);
-        // A busy record may have forgotten the operation by the time of a second try, and an add
-        // would count twice.
-        let is_once = matches!(wanted.update.action, Action::Patch(_)) && !wanted.update.keyed;
-        if stored_here {
-            if is_once {
-                wanted.update.never_repeats();
+        let is_only_owner = self.is_alone(assignment);
+        // A busy record may have forgotten the operation by the time of a second attempt, and an
+        // add would then count twice.
+        let must_not_repeat =
+            matches!(request.update.action, Action::Patch(_)) && !request.update.keyed;
+
+        if is_only_owner {
+            if must_not_repeat {
+                request.update.never_repeats();
             }
-            let Minted { version, pending } = self.mint(view, key, &wanted.update, Rule::Always)?;
+            let Minted { version, pending } =
+                self.mint(view, key, &request.update, MintRule::Always)?;
             let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
             if let Some(pending) = pending {
                 pending.durable().await?;
             }
+
             // If other nodes became owners meanwhile, the write continues below as a retry, which
             // replicates it.
             if self.view().assignment(key.partition()).epoch == assignment.epoch {
-                return Ok(Done {
+                return Ok(CompletedWrite {
                     context,
                     stamp,
                     acked_by: vec![me],
                 });
             }
-            if is_once {
+            if must_not_repeat {
                 return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
             }
         }
+
         let can_coordinate = self.0.cluster.is_serving() && assignment.is_owner(me, known.numbers);
         let has_other_owner = || {
             assignment
@@ -521,30 +534,32 @@ impl Keys {
                 .any(|owner| owner != me)
         };
         let written = if can_coordinate {
-            let op_until_ms = wanted.update.op_until_ms;
-            if !wanted.may_repeat && !stored_here {
-                wanted.update.never_repeats();
+            let op_until_ms = request.update.op_until_ms;
+            if !request.may_repeat && !is_only_owner {
+                request.update.never_repeats();
             }
-            match self.write_locally(&wanted).await {
-                Ok(local) => self.finish_write(wanted, local).await,
+            match self.write_locally(&request).await {
+                Ok(local) => self.finish_write(request, local).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
                     // A forwarded write may be repeated.
-                    wanted.update.op_until_ms = op_until_ms;
-                    Box::pin(self.forward(&wanted)).await
+                    request.update.op_until_ms = op_until_ms;
+                    Box::pin(self.forward(&request)).await
                 }
                 Err(error) => Err(error),
             }
         } else {
-            Box::pin(self.forward(&wanted)).await
+            Box::pin(self.forward(&request)).await
         };
+
         match written {
             // A write that is already on this disk must not be reported as having changed nothing.
             Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => written,
-            Err(_) if stored_here => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
+            Err(_) if is_only_owner => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
             Err(_) => written,
         }
     }
 
+    /// Whether this node is an owner of the key in the current view.
     pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(key.bucket());
@@ -564,18 +579,21 @@ impl Keys {
             && self.0.cluster.is_serving()
     }
 
-    /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there
-    /// are none.
+    /// Returns a tag that identifies the live values of a key, for [`Keys::put_unchanged`]. The tag
+    /// is empty if there are none.
     pub fn state_of(value: Option<&Value>) -> String {
-        let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
-        some.map(|value| value.object.etag(value.now_ms))
-            .unwrap_or_default()
+        match value {
+            Some(value) if value.object.live(value.now_ms).next().is_some() => {
+                value.object.etag(value.now_ms)
+            }
+            Some(_) | None => String::new(),
+        }
     }
 
     /// Stores or deletes only if the key's live values still match `state`, which a user saw.
     /// Otherwise it fails with [`Refusal::ConditionFailed`]. An `lww` or `map` bucket has no
-    /// conditional writes, so it is checked just before the write, and the later of two concurrent
-    /// writes wins.
+    /// conditional writes, so the state is checked just before the write, and the later of two
+    /// concurrent writes wins.
     pub async fn put_unchanged(
         &self,
         bucket: &str,
@@ -594,12 +612,12 @@ impl Keys {
             .kind
         {
             Kind::Lww | Kind::Map => {
-                if Self::state_of(
+                let is_unchanged = Self::state_of(
                     self.get(bucket, &key, ReadOptions::default())
                         .await?
                         .as_ref(),
-                ) != state
-                {
+                ) == state;
+                if !is_unchanged {
                     return Err(Refusal::ConditionFailed.into());
                 }
                 options
@@ -619,9 +637,12 @@ impl Keys {
                 }
             }
         };
+
         self.put(bucket, key, action, options).await
     }
 
+    /// Builds the update for a write from the client's options. Fails if the context token is
+    /// invalid.
     pub fn update_of(
         &self,
         bucket: &Bucket,
@@ -629,10 +650,11 @@ impl Keys {
         action: Action,
         options: WriteOptions,
     ) -> Result<Update, NodeError> {
-        let read = options
+        let context = options
             .context
             .map(|text| token::decode(&self.0.context_secret, key, &text))
             .transpose()?;
+
         let condition = match (options.if_absent, options.if_match) {
             (true, _) => Condition::Absent,
             (false, Some(etags)) => Condition::Matches(etags),
@@ -640,16 +662,18 @@ impl Keys {
                 .if_older_than
                 .map_or(Condition::None, Condition::OlderThan),
         };
+
         let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
-        let (op, keyed, lives) = match options.idempotency {
+        let (op, keyed, op_ttl) = match options.idempotency {
             Some(name) => {
                 let id = checksum::sha256_16(&[&self.view().operation_scope(key), b"\0", &name]);
                 (OpId(u128::from_le_bytes(id)), true, KEYED_OP_TTL)
             }
-            None => (self.0.ops.next(), false, OPERATION_BUDGET),
+            None => (self.0.op_ids.next(), false, OPERATION_BUDGET),
         };
-        let op_until_ms = Some((SteadyTime::now() + lives).as_millis());
-        let basis = read.map_or(Basis::Current, |read| Basis::Read(Some(read)));
+        let op_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
+        let basis = context.map_or(Basis::Current, |context| Basis::Read(Some(context)));
+
         Ok(Update {
             kind: bucket.definition.kind,
             action,
@@ -661,8 +685,8 @@ impl Keys {
         })
     }
 
-    /// Reads the durable object of a key from enough owners. `None` if they hold none. The object
-    /// may have no live value.
+    /// Reads the durable object of a key from enough owners. Returns `None` if they hold none. The
+    /// object may have no live value.
     pub async fn get(
         &self,
         bucket: &str,
@@ -671,14 +695,15 @@ impl Keys {
     ) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         let bucket = view.named(bucket)?;
+
         if bucket.definition.kind == Kind::Map {
             return Box::pin(self.get_record(&view, bucket, key, options)).await;
         }
         self.get_from(&view, bucket, key, options).await
     }
 
-    /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file
-    /// it reads the row.
+    /// Like [`Self::get`], but without the strong fields of a record, which a watch does not see.
+    /// For a file, it reads the file's row.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         self.get_from(
@@ -711,6 +736,7 @@ impl Keys {
                 owners,
             )?;
         }
+
         let object = if bucket.definition.kind.is_strong() {
             Box::pin(self.read_strong(&index_key)).await?
         } else if self.is_alone(view.assignment(index_key.partition())) {
@@ -721,7 +747,7 @@ impl Keys {
         {
             Box::pin(self.read_weak_record(&index_key)).await?
         } else {
-            let level = Level {
+            let level = ReadLevel {
                 r: options.r,
                 all: options.consistency == Consistency::All,
                 including: None,
@@ -734,6 +760,7 @@ impl Keys {
                 }
             }
         };
+
         Ok(object.map(|object| self.value_of(&index_key, object)))
     }
 
@@ -749,6 +776,8 @@ impl Keys {
         }
     }
 
+    /// Wraps an object as the result of a read. All strong fields of a record count as unavailable,
+    /// because the object holds only the merged ones.
     pub fn value_of(&self, key: &IndexKey, object: Arc<Object>) -> Value {
         let encode = |context| token::encode(&self.0.context_secret, key, context);
         let (context, unavailable) = if map::top(&object).is_some() {
@@ -765,6 +794,7 @@ impl Keys {
         } else {
             (encode(&object.context), Vec::new())
         };
+
         Value {
             object,
             context,
@@ -790,27 +820,35 @@ fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
         .collect()
 }
 
-/// `?w=` and `?r=` may only raise the bucket's number.
+/// Checks that `?w=` or `?r=` lies between the bucket's own number and its N, and that enough
+/// owners exist.
 fn check_raised(
     field: &'static str,
-    asked: Option<u8>,
+    requested: Option<u8>,
     least: u8,
     most: u8,
     owners: usize,
 ) -> Result<(), NodeError> {
-    match asked {
-        Some(asked) if asked < least || asked > most => Err(NodeError::OutOfRange {
+    let Some(requested) = requested else {
+        return Ok(());
+    };
+
+    if requested < least || requested > most {
+        return Err(NodeError::OutOfRange {
             field,
             reason: format!(
-                "{asked} is not within {least} to {most}; it may only raise the bucket's number"
+                "{requested} is not within {least} to {most}; it may only raise the bucket's number"
             ),
-        }),
-        // With fewer than N nodes, all are owners and the bucket's number shrinks to their
-        // majority. A number above the bucket's is taken literally.
-        Some(asked) if asked > least && usize::from(asked) > owners => Err(NodeError::NoQuorum {
-            wanted: asked,
-            owners: u8::try_from(owners).unwrap_or(u8::MAX),
-        }),
-        Some(_) | None => Ok(()),
+        });
     }
+
+    // With fewer than N nodes, all are owners and the bucket's number shrinks to their majority. A
+    // number above the bucket's is taken literally.
+    if requested > least && usize::from(requested) > owners {
+        return Err(NodeError::NoQuorum {
+            wanted: requested,
+            owners: u8::try_from(owners).unwrap_or(u8::MAX),
+        });
+    }
+    Ok(())
 }

@@ -14,7 +14,7 @@ use crate::Keys;
 use crate::coordinator::WriteRequest;
 use crate::coordinator::absorb::Foreign;
 use crate::coordinator::write::PendingWrite;
-use crate::mint::{Minted, Rule};
+use crate::mint::{MintRule, Minted};
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
@@ -28,15 +28,15 @@ use ringfort_store::partition::Pending;
 
 /// The bytes that a row counts for, in addition to its value.
 const IMPORT_ROW_WEIGHT: usize = 1024;
-/// The same for a row that sends its own messages. A limit of 512 such rows leaves room for client
-/// requests.
+/// The bytes that a row counts for if it sends its own messages. They limit an import to 512 such
+/// rows, which leaves room for client requests.
 const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
-/// The pause between two tries to write a row.
-const ROW_PAUSE: Duration = Duration::from_millis(200);
+/// The delay between two attempts to write a row.
+const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Expiry times this close count as equal, because a row's TTL starts only when the row is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// How long to retry a row that can only be written as a merge. It may have dozens of MiB.
+/// How long to retry a row that can only be written as a merge. Such a row may have dozens of MiB.
 const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
@@ -59,6 +59,7 @@ impl Comparison {
     fn of(old: Option<&Object>, row: &Action, existing: ExistingRow) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live: Vec<&Sibling> = old.into_iter().flat_map(|old| old.live(now_ms)).collect();
+
         let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
             (
                 Content::Value {
@@ -71,17 +72,18 @@ impl Comparison {
             ) => old_type == content_type && old_body == body,
             (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
         };
-        let ends_alike = |sibling: &Sibling| match (sibling.expires_ms, row.ttl_ms()) {
+        let has_same_expiry = |sibling: &Sibling| match (sibling.expires_ms, row.ttl_ms()) {
             (Some(old_ms), Some(ttl_ms)) => {
                 old_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS
             }
             (old_ms, ttl_ms) => old_ms == ttl_ms,
         };
+
         let (effect, must_write) = match (existing, live.iter().find(has_content)) {
             _ if live.is_empty() => (Effect::Added, true),
             (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => (Effect::Unchanged, false),
             (ExistingRow::Replace, Some(same)) if live.len() == 1 => {
-                (Effect::Unchanged, !ends_alike(same))
+                (Effect::Unchanged, !has_same_expiry(same))
             }
             (ExistingRow::Replace | ExistingRow::Beside, _) => (Effect::Changed, true),
         };
@@ -89,12 +91,13 @@ impl Comparison {
     }
 }
 
-/// The row's effect if it is known to need a write, or else the rule for comparing it with the
-/// owners' value.
+/// What is known about a row before its task writes it.
 #[derive(Clone, Copy)]
-enum Need {
+enum RowCheck {
+    /// The row must be written, and has this effect.
     Known(Effect),
-    AskOwners(ExistingRow),
+    /// The row must first be compared with the owners' value, by this rule.
+    ReadOwners(ExistingRow),
 }
 
 /// The strong fields of a record, and their key in the internal bucket.
@@ -105,40 +108,41 @@ struct StrongFields {
 
 /// A row that is being written.
 pub enum RowWrite {
-    /// Nothing to wait for.
+    /// The row has ended, and there is nothing to wait for.
     Stored(Effect),
-    /// This node was the only owner in that epoch.
+    /// The row is queued for the journal of this node, which was the only owner in that epoch.
     Alone {
         effect: Effect,
         pending: Pending,
         epoch: u64,
-        wanted: WriteRequest,
+        request: WriteRequest,
     },
     /// The row is in a write batch for the other owners.
     Batched {
         effect: Effect,
         pending: PendingWrite,
-        wanted: WriteRequest,
+        request: WriteRequest,
     },
     /// A task reads, forwards or retries the row.
     InTask(oneshot::Receiver<Result<Effect, NodeError>>),
 }
 
 impl RowWrite {
-    /// What the row counts towards an import's bytes in flight.
+    /// Returns how much the row counts towards an import's bytes in flight.
     pub fn weight(&self, action: &Action) -> usize {
         let value = if let Action::Put { body, .. } = action {
             body.0.len()
         } else {
             0
         };
-        // Even the largest rows share a sync with some others.
-        value.min(IMPORT_BYTES_IN_FLIGHT / 8)
-            + if matches!(self, Self::InTask(_)) {
-                IMPORT_TASK_WEIGHT
-            } else {
-                IMPORT_ROW_WEIGHT
-            }
+        let overhead = if matches!(self, Self::InTask(_)) {
+            IMPORT_TASK_WEIGHT
+        } else {
+            IMPORT_ROW_WEIGHT
+        };
+
+        // The cap lets even the largest rows share a sync with some others.
+        value.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead
     }
 
     /// Blocks until the row's batch ends, and starts a retry after a transient failure.
@@ -146,14 +150,15 @@ impl RowWrite {
         let Self::Batched {
             effect,
             pending,
-            wanted,
+            request,
         } = self
         else {
             return Ok(self);
         };
+
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
             Err(error) if is_transient(&error) => {
-                Ok(kv.write_row_in_task(wanted, Need::Known(effect)))
+                Ok(kv.write_row_in_task(request, RowCheck::Known(effect)))
             }
             written => written.map(|_done| Self::Stored(effect)),
         }
@@ -167,28 +172,29 @@ impl RowWrite {
                 effect,
                 pending,
                 epoch,
-                wanted,
+                request,
             } => {
                 pending.durable_blocking()?;
-                // Nodes that became owners before it was durable need it too.
-                if kv.view().assignment(wanted.key.partition()).epoch != epoch {
-                    kv.write_row_in_task(wanted, Need::Known(effect))
+
+                // Nodes that became owners before the row was durable need it too.
+                if kv.view().assignment(request.key.partition()).epoch != epoch {
+                    kv.write_row_in_task(request, RowCheck::Known(effect))
                         .durable_blocking(kv)?;
                 }
                 Ok(effect)
             }
             Self::Batched { .. } => self.after_first_try(kv)?.durable_blocking(kv),
-            Self::InTask(told) => told.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
+            Self::InTask(receiver) => receiver.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
         }
     }
 }
 
 impl Keys {
-    /// Waits up to `a_while` for the index to advance.
-    pub fn wait_for_index(&self, a_while: Duration) {
+    /// Blocks for up to `timeout`, until the storage index has applied another record.
+    pub fn wait_for_index(&self, timeout: Duration) {
         let progress = self.0.store.progress();
         // On a timeout or failure the caller checks again, with its own deadline.
-        let _late = progress.wait_for(progress.applied() + 1, time::mono() + a_while);
+        let _timed_out = progress.wait_for(progress.applied() + 1, time::mono() + timeout);
     }
 
     /// Starts to write one row of an import. `existing` decides what happens to a current value.
@@ -204,18 +210,20 @@ impl Keys {
         let update = self.row_update(bucket.definition.kind, action.living(ttl_ms), existing);
         let view = self.view();
         let assignment = view.assignment(index_key.partition());
+
         if view.state.strong_fields(bucket.id).is_some() {
             return Ok(
-                self.write_both_in_task(WriteRequest::new(index_key, update, None), existing)
+                self.write_record_in_task(WriteRequest::new(index_key, update, None), existing)
             );
         }
+
         if update.kind.is_strong() {
             let condition = if existing == ExistingRow::Keep {
                 Condition::Absent
             } else {
                 Condition::None
             };
-            let wanted = WriteRequest::new(
+            let request = WriteRequest::new(
                 index_key,
                 Update {
                     condition,
@@ -223,34 +231,39 @@ impl Keys {
                 },
                 None,
             );
-            return Ok(self.write_row_in_task(wanted, Need::AskOwners(existing)));
+            return Ok(self.write_row_in_task(request, RowCheck::ReadOwners(existing)));
         }
+
         if !self.is_alone(assignment) {
             return Ok(self.replicate_row(WriteRequest::new(index_key, update, None), existing));
         }
+
+        // This node is the only owner, so it compares and writes under the partition's lock.
         let written = Cell::new(Effect::Added);
-        let is_there = |old: &Object| {
+        let is_present = |old: &Object| {
             let comparison = Comparison::of(Some(old), &update.action, existing);
             written.set(comparison.effect);
             !comparison.must_write
         };
         let Minted { version, pending } =
-            self.mint(&view, &index_key, &update, Rule::Unless(&is_there))?;
+            self.mint(&view, &index_key, &update, MintRule::Unless(&is_present))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) {
             written.get()
         } else {
             Effect::Unchanged
         };
+
         let epoch = assignment.epoch;
-        let wanted = WriteRequest::new(index_key, update, None);
-        Ok(
-            pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone {
+        let request = WriteRequest::new(index_key, update, None);
+        Ok(match pending {
+            Some(pending) => RowWrite::Alone {
                 effect,
                 pending,
                 epoch,
-                wanted,
-            }),
-        )
+                request,
+            },
+            None => RowWrite::Stored(effect),
+        })
     }
 
     fn row_update(&self, kind: Kind, action: Action, existing: ExistingRow) -> Update {
@@ -262,60 +275,66 @@ impl Keys {
                 ExistingRow::Beside => Basis::Read(Some(Context::default())),
             },
             condition: Condition::None,
-            op: self.0.ops.next(),
+            op: self.0.op_ids.next(),
             keyed: false,
             op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         }
     }
 
-    /// [`Self::put_row`] for a key with several owners.
-    fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
+    /// Implements [`Self::put_row`] for a key with several owners.
+    fn replicate_row(&self, request: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A replacing row that differs from the local value is written whatever the others hold, so
         // skip the read.
-        let trusts_own = existing == ExistingRow::Replace && self.owns(&wanted.key);
-        let compare = |here: Option<&Object>| Comparison::of(here, &wanted.update.action, existing);
-        // Only `lww` can skip the task: in a `siblings` bucket a write first reads what it
+        let trusts_local_copy = existing == ExistingRow::Replace && self.owns(&request.key);
+        let compare =
+            |local: Option<&Object>| Comparison::of(local, &request.update.action, existing);
+
+        // Only `lww` can skip the task, because a write to a `siblings` bucket first reads what it
         // replaces.
-        if trusts_own && wanted.update.kind == Kind::Lww && self.0.cluster.is_serving() {
+        if trusts_local_copy && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
             let effect = Cell::new(Effect::Added);
-            let is_there = |here: &Object| {
-                let comparison = compare(Some(here));
+            let is_present = |local: &Object| {
+                let comparison = compare(Some(local));
                 effect.set(comparison.effect);
                 !comparison.must_write
             };
-            match self.start_write(wanted.clone(), Rule::Unless(&is_there)) {
+
+            match self.start_write(request.clone(), MintRule::Unless(&is_present)) {
                 Ok(Some(pending)) => {
                     return RowWrite::Batched {
                         effect: effect.get(),
                         pending,
-                        wanted,
+                        request,
                     };
                 }
-                Ok(None) => return self.write_row_in_task(wanted, Need::AskOwners(existing)),
-                Err(_the_task_tries_again) => {}
+                Ok(None) => return self.write_row_in_task(request, RowCheck::ReadOwners(existing)),
+                Err(_retried_in_task) => {}
             }
         }
-        let here = trusts_own
-            .then(|| self.0.store.newest(&wanted.key))
-            .and_then(Result::ok);
-        let known = here
-            .map(|here| compare(here.as_deref()))
-            .filter(|it| it.must_write)
-            .map(|it| it.effect);
-        self.write_row_in_task(wanted, known.map_or(Need::AskOwners(existing), Need::Known))
+
+        let mut check = RowCheck::ReadOwners(existing);
+        if trusts_local_copy && let Ok(local) = self.0.store.newest(&request.key) {
+            let comparison = compare(local.as_deref());
+            if comparison.must_write {
+                check = RowCheck::Known(comparison.effect);
+            }
+        }
+        self.write_row_in_task(request, check)
     }
 
-    fn write_row_in_task(&self, wanted: WriteRequest, need: Need) -> RowWrite {
+    fn write_row_in_task(&self, request: WriteRequest, check: RowCheck) -> RowWrite {
         let kv = self.clone();
-        in_task(async move { kv.write_row(&wanted, need).await })
+        spawn_row_task(async move { kv.write_row(&request, check).await })
     }
 
     /// Writes a record and its strong fields, one after the other.
-    fn write_both_in_task(&self, mut wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
+    fn write_record_in_task(&self, mut request: WriteRequest, existing: ExistingRow) -> RowWrite {
         let kv = self.clone();
-        in_task(async move {
-            let strong = kv.take_strong_fields(&wanted.key, &mut wanted.update.action)?;
-            let effect = kv.write_row(&wanted, Need::AskOwners(existing)).await?;
+        spawn_row_task(async move {
+            let strong = kv.take_strong_fields(&request.key, &mut request.update.action)?;
+            let effect = kv
+                .write_row(&request, RowCheck::ReadOwners(existing))
+                .await?;
             kv.write_strong_fields(strong, existing, effect).await
         })
     }
@@ -331,10 +350,12 @@ impl Keys {
         let kv = self.clone();
         let index_key = IndexKey::new(bucket.id, key);
         let kind = bucket.definition.kind;
-        in_task(async move {
-            let strong = values
-                .first_mut()
-                .map_or(Ok(None), |first| kv.take_strong_fields(&index_key, first))?;
+        spawn_row_task(async move {
+            let strong = match values.first_mut() {
+                Some(first) => kv.take_strong_fields(&index_key, first)?,
+                None => None,
+            };
+
             let is_kept = existing == ExistingRow::Keep
                 && kv
                     .read_key(&index_key, None)
@@ -347,21 +368,18 @@ impl Keys {
                 )
                 .await?;
             }
-            kv.write_strong_fields(
-                strong,
-                existing,
-                if is_kept {
-                    Effect::Unchanged
-                } else {
-                    Effect::Added
-                },
-            )
-            .await
+
+            let effect = if is_kept {
+                Effect::Unchanged
+            } else {
+                Effect::Added
+            };
+            kv.write_strong_fields(strong, existing, effect).await
         })
     }
 
     async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
-        let until = SteadyTime::now() + MERGED_ROW_BUDGET;
+        let deadline = SteadyTime::now() + MERGED_ROW_BUDGET;
         let mut row = [Foreign {
             key,
             object,
@@ -372,14 +390,14 @@ impl Keys {
             row[0].floor = self.0.store.floor(row[0].key.partition());
             match self.absorb(&self.view(), &row).await.pop() {
                 Some(Ok(true)) => return Ok(()),
-                _ if SteadyTime::now() < until => tokio::time::sleep(ROW_PAUSE).await,
+                _ if SteadyTime::now() < deadline => tokio::time::sleep(ROW_RETRY_DELAY).await,
                 Some(Err(error)) => return Err(error),
                 Some(Ok(false)) | None => return Err(NodeError::Busy),
             }
         }
     }
 
-    /// Takes the strong fields out of a record. None if it has none.
+    /// Removes the strong fields from a record and returns them. Returns `None` if it has none.
     fn take_strong_fields(
         &self,
         key: &IndexKey,
@@ -391,13 +409,15 @@ impl Keys {
         else {
             return Ok(None);
         };
+
         let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
         *body = Blob(merged.into_bytes().into());
         let key = IndexKey::new(strong.id, &Key::new(key.user_key().to_vec())?);
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
-    /// Keeps strong fields that the row does not have. `effect` is the effect on the merged fields.
+    /// Writes the strong fields of a row, and keeps stored ones that the row lacks. `effect` is the
+    /// row's effect on the merged fields, and the result is its effect on the whole record.
     async fn write_strong_fields(
         &self,
         fields: Option<StrongFields>,
@@ -407,55 +427,67 @@ impl Keys {
         let Some(StrongFields { key, patch }) = fields else {
             return Ok(effect);
         };
-        let there = self.read_key(&key, None).await?;
-        let old = there
+
+        let stored = self.read_key(&key, None).await?;
+        let old = stored
             .as_ref()
-            .and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
+            .and_then(|stored| Some(&*stored.siblings.first()?.live(0)?.1.0));
         if old.is_some()
             && (existing == ExistingRow::Keep
                 || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
         {
             return Ok(effect);
         }
+
         let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
         let effect = if effect == Effect::Unchanged {
             Effect::Changed
         } else {
             effect
         };
-        self.write_row(&WriteRequest::new(key, update, None), Need::Known(effect))
-            .await
+        self.write_row(
+            &WriteRequest::new(key, update, None),
+            RowCheck::Known(effect),
+        )
+        .await
     }
 
-    async fn write_row(&self, wanted: &WriteRequest, need: Need) -> Result<Effect, NodeError> {
-        let effect = match need {
-            Need::Known(effect) => effect,
-            Need::AskOwners(existing) => {
-                let there = self.read_key(&wanted.key, None).await?;
-                let comparison = Comparison::of(there.as_deref(), &wanted.update.action, existing);
+    async fn write_row(
+        &self,
+        request: &WriteRequest,
+        check: RowCheck,
+    ) -> Result<Effect, NodeError> {
+        let effect = match check {
+            RowCheck::Known(effect) => effect,
+            RowCheck::ReadOwners(existing) => {
+                let stored = self.read_key(&request.key, None).await?;
+                let comparison =
+                    Comparison::of(stored.as_deref(), &request.update.action, existing);
                 if !comparison.must_write {
                     return Ok(Effect::Unchanged);
                 }
                 comparison.effect
             }
         };
+
         // The budget starts here, because the importer may reach a failed row late. The operation
         // id stays the same.
-        let until = SteadyTime::now() + OPERATION_BUDGET;
+        let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let update = Update {
-            op_until_ms: Some(until.as_millis()),
-            ..wanted.update.clone()
+            op_until_ms: Some(deadline.as_millis()),
+            ..request.update.clone()
         };
+
         loop {
             match self
                 .write(
                     &self.view(),
-                    WriteRequest::new(wanted.key.clone(), update.clone(), None),
+                    WriteRequest::new(request.key.clone(), update.clone(), None),
                 )
                 .await
             {
-                Err(error) if is_transient(&error) && SteadyTime::now() < until => {
-                    tokio::time::sleep(ROW_PAUSE).await
+                Err(error) if is_transient(&error) && SteadyTime::now() < deadline => {
+                    tokio::time::sleep(ROW_RETRY_DELAY).await
                 }
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
                 written => return written.map(|_done| effect),
@@ -464,16 +496,18 @@ impl Keys {
     }
 }
 
-fn in_task(write: impl Future<Output = Result<Effect, NodeError>> + Send + 'static) -> RowWrite {
-    let (tell, told) = oneshot::channel();
+fn spawn_row_task(
+    write: impl Future<Output = Result<Effect, NodeError>> + Send + 'static,
+) -> RowWrite {
+    let (sender, receiver) = oneshot::channel();
     let write = Box::pin(write);
     worker::spawn("row of an import", async move {
-        let _nobody_waits = tell.send(write.await);
+        let _importer_gone = sender.send(write.await);
     });
-    RowWrite::InTask(told)
+    RowWrite::InTask(receiver)
 }
 
-/// Owners that are slow for a moment must not end an import.
+/// Whether a row should be retried. Owners that are slow for a moment must not end an import.
 fn is_transient(error: &NodeError) -> bool {
     matches!(
         error,

@@ -31,16 +31,17 @@ use ringfort_runtime::worker;
 
 /// A node resumes by itself after this time. It is below [`ANSWER_BUDGET`], so that no write fails.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A slower node is left out.
+/// A node that takes longer to freeze its data is left out of the snapshot.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
-const RETRY_AFTER: Duration = Duration::from_millis(300);
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Dropping it releases the data on all nodes.
+/// A handle to a snapshot. Dropping it releases the data on all nodes.
 pub struct Snapshot {
     pub(crate) id: u64,
     /// The control state that belongs to the data.
     pub view: Arc<View>,
+    /// The nodes that hold frozen data.
     pub(crate) nodes: Vec<NodeId>,
     _in_use: oneshot::Sender<()>,
 }
@@ -59,6 +60,8 @@ fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
 }
 
 impl Keys {
+    /// Takes a snapshot. Fails at once if the live nodes are no read quorum, and retries other
+    /// failures for [`OPERATION_BUDGET`].
     pub async fn snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let began = time::mono();
         loop {
@@ -73,26 +76,31 @@ impl Keys {
             check_quorums(&view, &nodes)?;
 
             match self.try_snapshot(&view, nodes).await {
-                Err(_) if began.elapsed() < OPERATION_BUDGET => sleep(RETRY_AFTER).await,
+                Err(_) if began.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
                 outcome => return outcome.map(Arc::new),
             }
         }
     }
 
-    async fn try_snapshot(&self, before: &View, asked: Vec<NodeId>) -> Result<Snapshot, NodeError> {
+    async fn try_snapshot(
+        &self,
+        before: &View,
+        candidates: Vec<NodeId>,
+    ) -> Result<Snapshot, NodeError> {
         let id = draw();
         let (in_use, dropped) = oneshot::channel();
         worker::spawn_for_request(
             "snapshot",
-            self.clone().keep_alive(id, asked.clone(), dropped),
+            self.clone().keep_alive(id, candidates.clone(), dropped),
         );
 
         let frozen = self
-            .broadcast(&asked, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT)
+            .broadcast(&candidates, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT)
             .await;
         let resumed = self
-            .broadcast(&asked, id, SnapshotRequest::Resume, ANSWER_BUDGET)
+            .broadcast(&candidates, id, SnapshotRequest::Resume, ANSWER_BUDGET)
             .await;
+
         let mut nodes: Vec<_> = frozen.iter().map(|(node, _)| *node).collect();
         nodes.retain(|node| resumed.iter().any(|(other, _)| other == node));
         check_quorums(before, &nodes)?;
@@ -108,6 +116,7 @@ impl Keys {
         if !has_caught_up || !is_same_setup(&before.state, &view.state) {
             return Err(NodeError::Busy);
         }
+
         Ok(Snapshot {
             id,
             view,
@@ -116,8 +125,9 @@ impl Keys {
         })
     }
 
+    /// Keeps the snapshot alive on all nodes until its handle is dropped, and then releases it.
     async fn keep_alive(self, id: u64, nodes: Vec<NodeId>, mut dropped: oneshot::Receiver<()>) {
-        while timeout(KEEP_ALIVE_EVERY, &mut dropped).await.is_err() {
+        while timeout(KEEP_ALIVE_INTERVAL, &mut dropped).await.is_err() {
             self.broadcast(&nodes, id, SnapshotRequest::KeepAlive, ANSWER_BUDGET)
                 .await;
         }
@@ -131,27 +141,28 @@ impl Keys {
         nodes: &[NodeId],
         id: u64,
         request: SnapshotRequest,
-        within: Duration,
+        budget: Duration,
     ) -> Vec<(NodeId, u64)> {
         let cluster = &self.0.cluster;
         let request = &request;
         let send = |node| async move {
             let (response, view) = if node == self.me() {
                 (
-                    timeout(within, self.handle_snapshot_request(id, request.clone()))
+                    timeout(budget, self.handle_snapshot_request(id, request.clone()))
                         .await
                         .ok()?,
                     0,
                 )
             } else {
                 let body = cluster
-                    .frame(Request::Snapshot(id, request.clone()), within)
+                    .frame(Request::Snapshot(id, request.clone()), budget)
                     .encode();
-                let frame = cluster.ask(node, Lane::Requests, body, within).await.ok()?;
+                let frame = cluster.ask(node, Lane::Requests, body, budget).await.ok()?;
                 (frame.response, frame.view)
             };
             matches!(response, Response::Received).then_some((node, view))
         };
+
         join_all(nodes.iter().copied().map(send))
             .await
             .into_iter()
@@ -162,7 +173,7 @@ impl Keys {
     pub async fn handle_snapshot_request(&self, id: u64, request: SnapshotRequest) -> Response {
         let local = &self.0.snapshots;
         let is_done = match request {
-            // After a pause of this process the coordinator has gone on without it.
+            // After a pause of this process, the coordinator has continued without this node.
             SnapshotRequest::Freeze => {
                 self.0.cluster.is_serving()
                     && !pulse::just_stood_still()
@@ -179,6 +190,7 @@ impl Keys {
                 true
             }
         };
+
         if is_done {
             Response::Received
         } else {

@@ -1,6 +1,6 @@
 //! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has
-//! requests on this node has a `queue`, which proposes them. The `batcher` sends the messages of
-//! all keys to their owners, where the `acceptor` answers.
+//! requests on this node has a queue in `proposer`, which proposes them. The `batcher` sends the
+//! messages of all keys to their owners, where the `acceptor` votes.
 
 mod acceptor;
 mod batcher;
@@ -21,9 +21,9 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use acceptor::Acceptor;
-use batcher::{Heard, Letter, Reply, VoteBatcher};
+use batcher::{OwnerVote, VoteBatcher, VoteReply, VoteRequest};
 use promises::{CachedPromise, Promises};
-use proposer::{Ending, Mail, Push, Ticket};
+use proposer::{NewRequest, ProposerMessage, RequestResult, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::limits::REPLICAS_MAX;
@@ -55,20 +55,22 @@ const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
 /// How long a request waits for a slow majority. A node that has handed the request over waits a
 /// little longer.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
-/// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would
-/// time out together.
+/// The bytes of large values that a node proposes at a time. With more, the rounds of all of them
+/// would time out together.
 const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
+/// A value of at least this size counts as large.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// How long a node hands over a key's requests immediately, after it has met a competing proposer.
-const CONTENDED_FOR: Duration = Duration::from_secs(1);
+const CONTENTION_TTL: Duration = Duration::from_secs(1);
 /// A node that has sent nothing for this long is unreachable. Connections ping twice as often.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that the nodes it waits for are reachable.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A doubtful read usually means a write in progress. The read waits this long, because a proposal
-/// would preempt it.
-const DOUBT_PAUSE: Duration = Duration::from_millis(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A doubtful read usually means that a write is in progress. The read waits this long before it
+/// tries again, because a proposal would preempt that write.
+const DOUBT_RETRY_DELAY: Duration = Duration::from_millis(2);
 
+/// Reads and writes strong keys, and votes on them as an owner.
 pub struct Strong {
     store: Arc<DiskStore>,
     control: Arc<Control>,
@@ -76,12 +78,14 @@ pub struct Strong {
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
     promises: Arc<Promises>,
-    queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
-    /// Until when the requests of a key are handed over.
+    /// The mailbox of each key that has requests on this node.
+    queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
+    /// The time until which the requests of a key are handed over to its first owner.
     contended: Mutex<HashMap<IndexKey, SteadyTime>>,
     /// The last dot that a proposal of this process has reserved.
-    dots: AtomicU64,
-    large: Semaphore,
+    last_dot: AtomicU64,
+    /// Limits the large values in flight, with one permit for each byte.
+    large_value_bytes: Semaphore,
     counts: Counts,
 }
 
@@ -105,7 +109,7 @@ pub struct Written {
     pub(crate) accepted_by: Vec<NodeId>,
 }
 
-/// The quorum rules and epoch of a key. `None` if its bucket is gone.
+/// Returns the quorum rules and the epoch of a key, or `None` if its bucket is gone.
 fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
     let numbers = view.bucket(key.bucket())?.numbers;
     let assignment = view.assignment(key.partition());
@@ -125,6 +129,7 @@ impl Strong {
         ));
         let promises = Arc::new(Promises::new());
         let batcher = VoteBatcher::new(Arc::clone(&acceptor), Arc::clone(&promises));
+
         Self {
             store: runtime.store.clone(),
             control: runtime.control.clone(),
@@ -134,12 +139,13 @@ impl Strong {
             promises,
             queues: Default::default(),
             contended: Default::default(),
-            dots: Default::default(),
-            large: Semaphore::new(LARGE_BYTES_AT_ONCE),
+            last_dot: Default::default(),
+            large_value_bytes: Semaphore::new(LARGE_BYTES_AT_ONCE),
             counts: Default::default(),
         }
     }
 
+    /// Returns the chosen value of a key. The read is linearizable.
     pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         self.read_including(key, &[]).await
     }
@@ -173,18 +179,15 @@ impl Strong {
         {
             return Ok(chosen.as_deref().and_then(cell::value).cloned());
         }
+
         Box::pin(self.read_settled(key)).await
     }
 
-    /// The newest value in this node's replica, which may be stale or may never be chosen. The
-    /// outer `None` means that this node has no readable replica.
+    /// Returns the newest value in this node's replica, which may be stale or may never be chosen.
+    /// The outer `None` means that this node has no readable replica.
     pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
-        Some(
-            self.local_cell(key)?
-                .as_deref()
-                .and_then(cell::value)
-                .cloned(),
-        )
+        let local = self.local_cell(key)?;
+        Some(local.as_deref().and_then(cell::value).cloned())
     }
 
     fn local_cell(&self, key: &IndexKey) -> Option<Option<Arc<Object>>> {
@@ -210,9 +213,10 @@ impl Strong {
         let began = SteadyTime::now();
         let mut verdict = self.fast_read(key, included).await?;
         if verdict == Verdict::Doubt && !self.is_contended(key) {
-            sleep(DOUBT_PAUSE).await;
+            sleep(DOUBT_RETRY_DELAY).await;
             verdict = self.fast_read(key, included).await?;
         }
+
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
@@ -236,18 +240,19 @@ impl Strong {
         operation: Operation,
     ) -> Result<Written, NodeError> {
         let began = SteadyTime::now();
-        let _room = match &operation {
+        let _permit = match &operation {
             Operation::Write {
                 action: Action::Put { body, .. },
                 ..
             } if body.0.len() >= LARGE_BYTES_MIN => {
-                Some(Box::pin(self.room(key, body.0.len(), began)).await?)
+                Some(Box::pin(self.reserve_large_value(key, body.0.len(), began)).await?)
             }
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)
             | Operation::Queue(_) => None,
         };
+
         match self.decide(key, operation, began).await? {
             (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written {
                 dot,
@@ -270,7 +275,8 @@ impl Strong {
         // retry's outcome unknown.
         let is_owner = view
             .bucket(key.bucket())
-            .is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
+            .is_some_and(|known| assignment.is_owner(self.cluster.who.node, known.numbers));
+
         if is_owner && self.cluster.is_serving() {
             let basis = (assignment.epoch, self.store.floor(key.partition()));
             self.promises.insert(
@@ -283,7 +289,7 @@ impl Strong {
         }
     }
 
-    /// Takes a step of a queue.
+    /// Applies one step to a key of a job queue.
     pub async fn step(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -298,7 +304,7 @@ impl Strong {
         }
     }
 
-    /// The chosen versions of a key that may not be in the log yet.
+    /// Returns the chosen versions of a key that may not be in the log yet.
     pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
         // An owner calls this for the versions in its replica, which stay there until their
         // proposal is decided.
@@ -309,6 +315,7 @@ impl Strong {
         }
     }
 
+    /// Removes logged versions from a key's outbox.
     pub(crate) async fn trim(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -323,32 +330,34 @@ impl Strong {
         }
     }
 
-    /// Queues behind other large values, but leaves a third of the request's time for the proposal.
-    async fn room(
+    /// Waits behind other large values, but leaves a third of the request's time for the proposal.
+    async fn reserve_large_value(
         &self,
         key: &IndexKey,
         bytes: usize,
         began: SteadyTime,
     ) -> Result<SemaphorePermit<'_>, NodeError> {
-        let mut turn = pin!(
-            self.large
+        let mut acquire = pin!(
+            self.large_value_bytes
                 .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0))
         );
         loop {
-            if let Ok(permit) = timeout(CHECK_EVERY, &mut turn).await {
+            if let Ok(permit) = timeout(CHECK_INTERVAL, &mut acquire).await {
                 return permit.map_err(|_closed| NodeError::Stopping);
             }
+
             match began.elapsed() {
                 waited if waited >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
                 waited if waited >= NO_MAJORITY_WAIT && !self.reaches_majority(key, &[]) => {
-                    return Err(self.why_failed(key));
+                    return Err(self.failure_reason(key));
                 }
                 _ => {}
             }
         }
     }
 
-    /// Reads in one round.
+    /// Reads in one round, without a proposal. The verdict is `Doubt` if the responses do not prove
+    /// that a value is chosen.
     async fn fast_read(&self, key: &IndexKey, included: &[NodeId]) -> Result<Verdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
         let me = self.cluster.who.node;
@@ -356,8 +365,9 @@ impl Strong {
         let mut core =
             FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
         let mut known = None;
+
         if owners.contains(&me) {
-            let verdict = match self.acceptor.look_here(key, epoch) {
+            let verdict = match self.acceptor.read_locally(key, epoch) {
                 Ok(own) => {
                     known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
                     core.holds(me, own, SteadyTime::now().as_millis())
@@ -371,31 +381,33 @@ impl Strong {
                 return Ok(verdict);
             }
         }
+
         let step = Step::Look {
             known: known.as_deref().and_then(|own| cell::settled(Some(own))),
         };
-        let question = Question {
+        let body = Question {
             key: WireKey::from(key),
             epoch,
             floor: 0,
             step,
         };
+
         let to = owners.into_iter().filter(|owner| *owner != me).collect();
-        let (back, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
-        self.batcher.send(Letter {
+        let (reply_to, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
+        self.batcher.send(VoteRequest {
             to,
-            question,
+            body,
             ballot: Ballot::ZERO,
             known,
-            back,
+            reply_to,
         });
-        while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) = timeout(
+        while let Ok(Some(ProposerMessage::VoteReply(VoteReply { from, vote, .. }))) = timeout(
             SteadyTime::from_millis(core.until_ms()).remaining(),
             replies.recv(),
         )
         .await
         {
-            let verdict = if let Heard::Holds(object) = heard {
+            let verdict = if let OwnerVote::Holds(object) = vote {
                 core.holds(from, object, SteadyTime::now().as_millis())
             } else {
                 core.fails(from, SteadyTime::now().as_millis())
@@ -407,45 +419,50 @@ impl Strong {
         Ok(Verdict::Doubt)
     }
 
-    /// Runs an operation through a proposal, on this node or on the key's first owner.
+    /// Runs an operation through a proposal, on this node or on the key's first owner. Also returns
+    /// the owners that accepted the proposal.
     async fn decide(
         self: &Arc<Self>,
         key: &IndexKey,
         operation: Operation,
         began: SteadyTime,
     ) -> Result<(Outcome, Vec<NodeId>), NodeError> {
-        let mut ending = self.enqueue(key, operation.into(), began, false).await;
-        if let Some(Ending::HandOver(to, request)) = ending {
-            ending = match Box::pin(self.hand_over(to, key, &request)).await {
-                Ok(decided) => Some(Ending::Decided(decided)),
+        let mut result = self.enqueue(key, operation.into(), began, false).await;
+        if let Some(RequestResult::HandOver(to, request)) = result {
+            result = match Box::pin(self.hand_over(to, key, &request)).await {
+                Ok(decided) => Some(RequestResult::Decided(decided)),
+                // The silent owner may have applied the write, so its outcome is unknown.
                 Err(NotAnswered::Silent) if request.operation != Operation::Read => None,
                 Err(_) => self.enqueue(key, *request, began, true).await,
             };
         }
-        let error = match ending {
-            Some(Ending::Decided(Decided {
+
+        let error = match result {
+            Some(RequestResult::Decided(Decided {
                 end: End::Done(outcome),
                 accepted_by,
                 ..
             })) => {
                 return Ok((outcome, accepted_by));
             }
-            Some(Ending::Decided(Decided {
+            Some(RequestResult::Decided(Decided {
                 end: End::Failed, ..
-            })) => self.why_failed(key),
+            })) => self.failure_reason(key),
             _ if self.control.view().bucket(key.bucket()).is_none() => NodeError::BucketGone,
             Some(_) | None => NodeError::OutcomeUnknown {
                 acked_by: Vec::new(),
             },
         };
+
         count(&self.counts.failures);
         Err(error)
     }
 
-    fn why_failed(&self, key: &IndexKey) -> NodeError {
+    fn failure_reason(&self, key: &IndexKey) -> NodeError {
         let Some((rules, _)) = rules_of(&self.control.view(), key) else {
             return NodeError::BucketGone;
         };
+
         let need = rules.reads.need;
         let reached = rules
             .reads
@@ -453,6 +470,7 @@ impl Strong {
             .iter()
             .filter(|owner| self.reaches(**owner))
             .count();
+
         match self.store.read(key) {
             Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
             // Reachable owners may have refused, so it is not known which of them failed.
@@ -463,32 +481,34 @@ impl Strong {
         }
     }
 
-    /// None if the queue has ended without an answer.
+    /// Adds a request to its key's queue, and waits for the result. Returns `None` if the queue has
+    /// ended without one.
     async fn enqueue(
         self: &Arc<Self>,
         key: &IndexKey,
         request: Request,
         began: SteadyTime,
-        stays: bool,
-    ) -> Option<Ending> {
-        let (tell, told) = oneshot::channel();
+        must_stay_local: bool,
+    ) -> Option<RequestResult> {
+        let (sender, receiver) = oneshot::channel();
         let ticket = Ticket {
-            tell,
+            sender,
             began,
-            writes: request.operation != Operation::Read,
+            is_write: request.operation != Operation::Read,
         };
         proposer::push(
             self,
             key,
-            Push {
+            NewRequest {
                 ticket,
                 request,
-                stays,
+                must_stay_local,
             },
         );
-        told.await.ok()
+        receiver.await.ok()
     }
 
+    /// Sends a request to the key's first owner, and waits for as long as that owner is reachable.
     async fn hand_over(
         &self,
         to: NodeId,
@@ -500,47 +520,52 @@ impl Strong {
             key: WireKey::from(key),
             request: Box::new(request.clone()),
         };
+
         let body = self.cluster.question_at(
             &self.control.view(),
             key.partition(),
             0,
-            time::millis(CHECK_EVERY),
+            time::millis(CHECK_INTERVAL),
             request,
         );
-        let mut answer = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
+
+        let mut response = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
-            match timeout(CHECK_EVERY, &mut answer).await {
+            match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // A further proposal of this node would hide whether an earlier try of the request
-                // took effect.
-                Err(_) if self.reaches(to) => self.note_rival(key),
+                // Keep handing over, because a further proposal of this node would hide whether an
+                // earlier attempt of the request took effect.
+                Err(_) if self.reaches(to) => self.mark_contended(key),
                 Err(_) => return Err(NotAnswered::Silent),
             }
         };
+
         let Response::Decided(decided) = frame.response else {
             return Err(NotAnswered::NotSent);
         };
         if decided.was_crowded {
-            self.note_rival(key);
+            self.mark_contended(key);
         }
         Ok(*decided)
     }
 
-    /// Proposes a request of another node.
+    /// Proposes a request that another node has handed over.
     pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
         let lacks_time =
             matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
-        // After a pause of this process the sender has given up, and its client may have written
-        // again.
-        let Some(key) = key
-            .get()
-            .filter(|_| !pulse::just_stood_still() && !lacks_time)
-        else {
+        let Some(key) = key.get() else {
             return Response::Refused(Why::NotYet);
         };
+
+        // After a pause of this process the sender has given up, and its client may have written
+        // again.
+        if pulse::just_stood_still() || lacks_time {
+            return Response::Refused(Why::NotYet);
+        }
+
         let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
-            Some(Ending::Decided(decided)) => decided,
-            Some(Ending::HandOver(..)) | None => Decided {
+            Some(RequestResult::Decided(decided)) => decided,
+            Some(RequestResult::HandOver(..)) | None => Decided {
                 end: End::Unknown,
                 accepted_by: Vec::new(),
                 was_crowded: false,
@@ -549,23 +574,24 @@ impl Strong {
         Response::Decided(Box::new(decided))
     }
 
-    /// Answers another node's questions. `sent_ms` is on the sender's steady clock.
-    pub async fn answer(&self, mut questions: Vec<Question>, sent_ms: u64) -> Response {
-        for question in &mut questions {
-            if let Step::Accept(proposal) = &mut question.step {
+    /// Votes on another node's requests. `sent_ms` is on the sender's steady clock.
+    pub async fn answer(&self, mut requests: Vec<Question>, sent_ms: u64) -> Response {
+        for request in &mut requests {
+            if let Step::Accept(proposal) = &mut request.step {
                 proposal.rebase(sent_ms, SteadyTime::now().as_millis());
             }
         }
-        Response::Votes(self.acceptor.answer(questions).await)
+        Response::Votes(self.acceptor.handle_requests(requests).await)
     }
 
+    /// Whether `node` is this node, or has sent something within [`SILENCE_MAX`].
     pub fn reaches(&self, node: NodeId) -> bool {
         node == self.cluster.who.node
             || self
                 .cluster
                 .wire()
                 .and_then(|wire| wire.heard_ago(node))
-                .is_some_and(|ago| ago < HEARD_WITHIN)
+                .is_some_and(|ago| ago < SILENCE_MAX)
     }
 
     fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
@@ -574,19 +600,20 @@ impl Strong {
     }
 
     fn reaches_quorums(&self, rules: &Rules, without: &[NodeId]) -> bool {
-        // An owner that is heard but cannot be called is not merely slow, as behind a firewall that
-        // blocks one direction.
+        // An owner that sends to this node but cannot be called, as behind a firewall that blocks
+        // one direction, counts as unreachable and not as slow.
         let is_down = |node| {
             node != self.cluster.who.node
                 && self.cluster.wire().is_none_or(|wire| wire.is_down(node))
         };
+
         let mut owners = rules.owners();
         owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
         rules.can_read(&owners)
     }
 
-    /// The node that proposes for a contended key, and runs its calls and timers. `None` if this
-    /// node does.
+    /// Returns the node that proposes for a contended key, and runs its calls and timers. Returns
+    /// `None` if this node does, or if no owner is responsive.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let me = self.cluster.who.node;
         self.responsive_owners(key)
@@ -595,7 +622,8 @@ impl Strong {
             .filter(|first| *first != me)
     }
 
-    /// The owners that would respond to this node at once, in the order in which they take work.
+    /// Returns the owners that would respond to this node at once, in the order in which they take
+    /// work.
     pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let Some((rules, _)) = rules_of(&self.control.view(), key) else {
             return Vec::new();
@@ -622,13 +650,16 @@ impl Strong {
             .is_some_and(|until| *until > SteadyTime::now())
     }
 
-    fn note_rival(&self, key: &IndexKey) {
+    fn mark_contended(&self, key: &IndexKey) {
         let mut contended = self.contended.lock();
         let now = SteadyTime::now();
+
+        // Drop expired entries only when the map would otherwise have to grow.
         if contended.len() == contended.capacity() {
             contended.retain(|_, until| *until > now);
         }
-        contended.insert(key.clone(), now + CONTENDED_FOR);
+
+        contended.insert(key.clone(), now + CONTENTION_TTL);
     }
 }
 

@@ -150,6 +150,7 @@ impl Endpoint {
                  in ringfort.toml, or `sudo ringfort config add may_call {host_port}`"
             ));
         }
+
         Ok(Self {
             uri,
             host,
@@ -163,13 +164,12 @@ impl Endpoint {
     /// `may_call`, but it must not be link-local.
     pub fn from_admin_url(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
-        let port = uri
-            .port_u16()
-            .unwrap_or(if uri.scheme_str() == Some("https") {
-                443
-            } else {
-                80
-            });
+        let default_port = if uri.scheme_str() == Some("https") {
+            443
+        } else {
+            80
+        };
+        let port = uri.port_u16().unwrap_or(default_port);
         let endpoint = Self::new(url, &[format!("{}:{port}", uri.host().unwrap_or_default())])?;
 
         if endpoint
@@ -293,6 +293,7 @@ impl Endpoint {
             let mut stream = client::connect(&addresses)
                 .await
                 .map_err(|error| unreachable(describe_io_error(&error)))?;
+
             if self.is_tls {
                 tunnel::open(&mut stream, proxy, &self.address())
                     .await
@@ -320,6 +321,7 @@ impl Endpoint {
         }
     }
 
+    /// Classifies an error of the TCP connection or the TLS handshake.
     fn io_error(&self, source: io::Error) -> ConnectError {
         let address = self.address();
         match source.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -414,13 +416,14 @@ impl Endpoint {
             text,
             may_have_arrived: true,
         };
-        let request = headers.iter().fold(request, |request, (name, value)| {
-            request.header(*name, value.as_bytes())
-        });
+        for (name, value) in headers {
+            request = request.header(*name, value.as_bytes());
+        }
         let request = request
             .method(method)
             .body(client::full_body(body))
             .map_err(|error| failed(error.to_string()))?;
+
         let sent = async { Connection::open(stream).await?.send(request).await };
         let response = sent.await.map_err(|error| failed(error.to_string()))?;
 
@@ -434,8 +437,10 @@ impl Endpoint {
                 })
             }
             _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
-                proxy_error::from_headers(head.status.as_u16(), &head.headers)
-                    .map_or(Ok(response), Err)
+                match proxy_error::from_headers(head.status.as_u16(), &head.headers) {
+                    Some(error) => Err(error),
+                    None => Ok(response),
+                }
             }
             _ => Ok(response),
         }
@@ -443,12 +448,10 @@ impl Endpoint {
 
     /// Sends a HEAD, and returns the status.
     pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, String> {
-        Ok(self
+        let response = self
             .request(stream, Method::HEAD, &[], Bytes::new())
-            .await?
-            .head
-            .status
-            .as_u16())
+            .await?;
+        Ok(response.head.status.as_u16())
     }
 
     /// Sends a POST without a body. Returns the status, the beginning of the response and its
@@ -470,6 +473,7 @@ impl Endpoint {
         while let Some(chunk) = response.next_chunk().await.map_err(incomplete)? {
             text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
+
         Ok((
             response.head.status,
             String::from_utf8_lossy(&text).trim().to_owned(),

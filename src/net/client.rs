@@ -58,13 +58,12 @@ pub async fn tls_handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<Box<dyn Stream>> {
-    // Boxed, because the state of a handshake is large.
+    // The handshake is boxed, because its state is large.
     let handshake = Box::pin(TlsConnector::from(config).connect(name, stream));
-    Ok(Box::new(
-        timeout(CONNECT_TIMEOUT, handshake)
-            .await
-            .map_err(|_elapsed| io::ErrorKind::TimedOut)??,
-    ))
+    let stream = timeout(CONNECT_TIMEOUT, handshake)
+        .await
+        .map_err(|_elapsed| io::ErrorKind::TimedOut)??;
+    Ok(Box::new(stream))
 }
 
 /// The task that reads and writes a connection. It ends when the connection and its last response
@@ -90,6 +89,7 @@ impl Connection {
             .title_case_headers(true)
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
+
         // The result can be dropped, because a connection error also fails the pending request.
         let driver = task::spawn("client-connection", async move { drop(connection.await) });
         Ok(Self {
@@ -123,9 +123,8 @@ impl Response {
     /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken
     /// connection looks like the end of the body.
     pub fn is_delimited(&self) -> bool {
-        match self
-            .head
-            .headers
+        let headers = &self.head.headers;
+        match headers
             .get_all(header::TRANSFER_ENCODING)
             .iter()
             .next_back()
@@ -134,7 +133,7 @@ impl Response {
                 .as_bytes()
                 .to_ascii_lowercase()
                 .ends_with(b"chunked"),
-            None => self.head.headers.contains_key(header::CONTENT_LENGTH),
+            None => headers.contains_key(header::CONTENT_LENGTH),
         }
     }
 
@@ -152,12 +151,9 @@ impl Response {
     /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body,
     /// because many servers close without a TLS `close_notify`.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
-        self.next_chunk_strict().await.or_else(|error| {
-            if self.is_delimited() {
-                Err(error)
-            } else {
-                Ok(None)
-            }
-        })
+        match self.next_chunk_strict().await {
+            Err(_) if !self.is_delimited() => Ok(None),
+            result => result,
+        }
     }
 }

@@ -6,15 +6,15 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 
-/// Read limit for the kernel's list of connections: about 25,000 entries.
+/// The read limit for each of the kernel's lists of connections: about 25,000 entries.
 const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// `TCP_SYN_RECV`, as those lists write it.
 const SYN_RECEIVED: &str = "03";
 
-/// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read.
-/// Blocks.
+/// The remote addresses of half-open connections. The set is empty if the kernel's lists cannot be
+/// read. This function blocks.
 pub fn callers() -> BTreeSet<IpAddr> {
     let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
     let lines = lists.flat_map(|list| {
@@ -22,25 +22,26 @@ pub fn callers() -> BTreeSet<IpAddr> {
             .lines()
             .map_while(Result::ok)
     });
-    lines.filter_map(|line| caller(&line)).collect()
+    lines.filter_map(|line| parse_caller(&line)).collect()
 }
 
-/// The columns are number, local address, remote address and state. An address consists of 32-bit
-/// words in native byte order.
-fn caller(line: &str) -> Option<IpAddr> {
+/// Parses the remote address of a half-open connection. The columns are number, local address,
+/// remote address and state. An address consists of 32-bit words in native byte order.
+fn parse_caller(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
     let (hex, _port) = columns.next()?.split_once(':')?;
-    columns.next().filter(|state| *state == SYN_RECEIVED)?;
-    let word = |at: usize| {
-        Some(
-            u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        )
+    if columns.next()? != SYN_RECEIVED {
+        return None;
+    }
+
+    let word = |index: usize| {
+        let digits = hex.get(index * 8..index * 8 + 8)?;
+        u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
     };
     if hex.len() == 8 {
         return word(0).map(IpAddr::from);
     }
+
     let bytes: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?]
         .concat()
         .try_into()
@@ -50,23 +51,23 @@ fn caller(line: &str) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::caller;
+    use super::parse_caller;
 
     #[test]
     fn only_a_half_open_connection_names_its_caller() {
         let address = Some([10, 77, 0, 2].into());
         assert_eq!(
-            caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),
+            parse_caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),
             address
         );
         assert_eq!(
-            caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"),
+            parse_caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"),
             address
         );
         assert_eq!(
-            caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"),
+            parse_caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"),
             None
         );
-        assert_eq!(caller("  sl  local_address rem_address   st"), None);
+        assert_eq!(parse_caller("  sl  local_address rem_address   st"), None);
     }
 }

@@ -6,63 +6,67 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// The IPv6 flags temporary, deprecated and tentative (`linux/if_addr.h`). Peers should not use
 /// such an address.
-const PASSING: u32 = 0x01 | 0x20 | 0x40;
+const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
-/// Many machines have the same address on these devices. A site without a default route needs this
-/// list.
+/// The name prefixes of container bridges, on which many machines have the same address. A site
+/// without a default route needs this list.
 const CONTAINER_BRIDGES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
 
 /// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737,
 /// RFC 3849).
-const FAR_4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-const FAR_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+const REMOTE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const REMOTE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
-/// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local
-/// and temporary ones.
+/// The addresses at which other machines may reach this one, sorted. Loopback, link-local and
+/// temporary ones are left out.
 pub fn addresses() -> Vec<IpAddr> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
-    let four =
-        read("/proc/net/fib_trie").map(|list| ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
-    let six =
-        read("/proc/net/if_inet6").map(|list| ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
-    let mut all = four.unwrap_or_else(|| sends_from(FAR_4).into_iter().collect());
-    all.extend(six.unwrap_or_else(|| sends_from(FAR_6).into_iter().collect()));
+    let ipv4_addresses = read("/proc/net/fib_trie")
+        .map(|list| parse_ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
+    let ipv6_addresses = read("/proc/net/if_inet6")
+        .map(|list| parse_ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
+
+    let mut all =
+        ipv4_addresses.unwrap_or_else(|| source_address(REMOTE_IPV4).into_iter().collect());
+    all.extend(ipv6_addresses.unwrap_or_else(|| source_address(REMOTE_IPV6).into_iter().collect()));
     all.sort_unstable();
     all.dedup();
     all
 }
 
-/// The addresses that this machine gives others, that of the default route first.
+/// The addresses that this machine announces to others, with that of the default route first.
 pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
-    let routed = Vec::from_iter([FAR_4, FAR_6].into_iter().filter_map(sends_from));
-    choose(
-        addresses(),
-        &routed,
-        shared,
-        &std::fs::read_to_string("/proc/net/route").unwrap_or_default(),
-    )
+    let routed = Vec::from_iter(
+        [REMOTE_IPV4, REMOTE_IPV6]
+            .into_iter()
+            .filter_map(source_address),
+    );
+    let all = addresses();
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    choose(all, &routed, shared, &routes)
 }
 
-/// Bridges of containers and shared addresses count only if the machine has no other.
+/// Selects the addresses to announce. Those on container bridges and shared ones count only if the
+/// machine has no other.
 fn choose(mut all: Vec<IpAddr>, routed: &[IpAddr], shared: &[IpAddr], routes: &str) -> Vec<IpAddr> {
-    let unfitness = |ip: &IpAddr| {
+    let penalty = |ip: &IpAddr| {
         (
-            !routed.contains(ip) && is_of_containers(*ip, routes),
+            !routed.contains(ip) && is_on_container_bridge(*ip, routes),
             shared.contains(ip),
         )
     };
-    let least = all.iter().map(unfitness).min();
+    let penalty_min = all.iter().map(penalty).min();
 
-    all.retain(|ip| Some(unfitness(ip)) == least);
+    all.retain(|ip| Some(penalty(ip)) == penalty_min);
     all.sort_by_key(|ip| !routed.contains(ip));
     all
 }
 
-/// A route has device, destination, five other columns, and mask. Its addresses are hexadecimal, in
-/// the machine's byte order.
-fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
+/// Whether a route of a container bridge covers `ip`. A route has device, destination, five other
+/// columns, and mask. Its addresses are hexadecimal, in the machine's byte order.
+fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
     let is_bridge = |device: &str| {
         let is_docker_network = device
@@ -76,7 +80,9 @@ fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
 
     let covers = |route: &str| {
         let mut columns = route.split_whitespace();
-        columns.next().filter(|device| is_bridge(device))?;
+        if !is_bridge(columns.next()?) {
+            return None;
+        }
         let [network, mask] =
             [columns.next()?, columns.nth(5)?].map(|hex| u32::from_str_radix(hex, 16).ok());
         Some(u32::from_ne_bytes(ip.octets()) & mask? == network?)
@@ -86,7 +92,7 @@ fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
 
 /// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing
 /// (udp(7)).
-fn sends_from(to: IpAddr) -> Option<IpAddr> {
+fn source_address(to: IpAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)
     } else {
@@ -95,16 +101,17 @@ fn sends_from(to: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
     // The port does not matter.
     socket.connect(SocketAddr::new(to, 9)).ok()?;
+
     let from = socket.local_addr().ok()?.ip();
-    let is_local = match from {
+    let is_link_local = match from {
         IpAddr::V4(from) => from.is_link_local(),
         IpAddr::V6(from) => from.is_unicast_link_local(),
     };
-    (!is_local && !from.is_unspecified()).then_some(from)
+    (!is_link_local && !from.is_unspecified()).then_some(from)
 }
 
 /// A local address is a line such as `|-- 10.0.0.5` followed by `/32 host LOCAL`.
-fn ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
+fn parse_ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = fib_trie.lines().map(str::trim_start);
     let pairs = lines
         .clone()
@@ -115,20 +122,21 @@ fn ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
 }
 
 /// The columns are address (32 hex digits), device number, prefix length, scope, flags and device.
-fn ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
+fn parse_ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
     if_inet6.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let address = Ipv6Addr::from(u128::from_str_radix(words.next()?, 16).ok()?);
-        let flags = u32::from_str_radix(words.nth(3)?, 16).ok()?;
-        let to_reach =
-            !address.is_loopback() && !address.is_unicast_link_local() && flags & PASSING == 0;
-        to_reach.then_some(address)
+        let mut columns = line.split_whitespace();
+        let address = Ipv6Addr::from(u128::from_str_radix(columns.next()?, 16).ok()?);
+        let flags = u32::from_str_radix(columns.nth(3)?, 16).ok()?;
+        let is_reachable = !address.is_loopback()
+            && !address.is_unicast_link_local()
+            && flags & UNSTABLE_FLAGS == 0;
+        is_reachable.then_some(address)
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{choose, ipv4, ipv6, sends_from};
+    use super::{choose, parse_ipv4, parse_ipv6, source_address};
 
     #[test]
     fn the_default_route_leads_and_bridges_and_shared_addresses_are_left_out() {
@@ -155,11 +163,11 @@ mod tests {
     #[test]
     fn the_address_that_is_sent_from_is_known_without_the_kernels_lists() {
         assert_eq!(
-            sends_from([127, 0, 0, 9].into()),
+            source_address([127, 0, 0, 9].into()),
             Some([127, 0, 0, 1].into())
         );
         // A machine may have no IPv6 at all.
-        let six = sends_from(std::net::Ipv6Addr::LOCALHOST.into());
+        let six = source_address(std::net::Ipv6Addr::LOCALHOST.into());
         assert!(six.is_none_or(|from| from.is_loopback()), "{six:?}");
     }
 
@@ -167,15 +175,22 @@ mod tests {
     fn the_kernels_lists_are_understood() {
         let fib_trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n     +-- 10.0.0.0/24 2 0 2\n        |-- 10.0.0.0\n           /24 link UNICAST\n        |-- 10.0.0.5\n           /32 host LOCAL\n        |-- 10.0.0.255\n           /32 link BROADCAST\n        |-- 127.0.0.1\n           /32 host LOCAL\n        |-- 169.254.1.1\n           /32 host LOCAL\n";
         assert_eq!(
-            ipv4(fib_trie).map(|a| a.to_string()).collect::<Vec<_>>(),
+            parse_ipv4(fib_trie)
+                .map(|a| a.to_string())
+                .collect::<Vec<_>>(),
             ["10.0.0.5"]
         );
         let if_inet6 = "00000000000000000000000000000001 01 80 10 80       lo\nfe80000000000000021122fffe334455 02 40 20 80     eth0\n\
             fd000000000000000000000000000005 02 40 00 80     eth0\nfd000000000000001111222233334444 02 40 00 01     eth0\nshort\n";
         assert_eq!(
-            ipv6(if_inet6).map(|a| a.to_string()).collect::<Vec<_>>(),
+            parse_ipv6(if_inet6)
+                .map(|a| a.to_string())
+                .collect::<Vec<_>>(),
             ["fd00::5"]
         );
-        assert_eq!((ipv4("").count(), ipv6("zz 1 2 3 4").count()), (0, 0));
+        assert_eq!(
+            (parse_ipv4("").count(), parse_ipv6("zz 1 2 3 4").count()),
+            (0, 0)
+        );
     }
 }

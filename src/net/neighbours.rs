@@ -4,34 +4,37 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::IpAddr;
 
-/// Read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80
+/// The read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80
 /// bytes.
 const NEIGHBOURS_BYTES_MAX: u64 = 128 * 1024;
 
-const LIST: &str = "/proc/net/arp";
+const ARP_TABLE: &str = "/proc/net/arp";
 
 /// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses
 /// on directly attached networks.
 pub fn is_unassigned(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(_))
-        && is_unanswered(&read(), address.to_canonical())
+        && is_unanswered(&read_table(), address.to_canonical())
 }
 
-/// Empty if the table cannot be read, so that no address counts as unassigned.
-fn read() -> String {
-    let mut list = String::new();
-    let read =
-        File::open(LIST).and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut list));
-    read.map_or_else(|_| String::new(), |_| list)
+/// Returns an empty text if the table cannot be read, so that no address counts as unassigned.
+fn read_table() -> String {
+    let mut table = String::new();
+    let result = File::open(ARP_TABLE)
+        .and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut table));
+    match result {
+        Ok(_) => table,
+        Err(_) => String::new(),
+    }
 }
 
 /// After a header line, the columns are address, type, flags and more. Flags of 0 mean that there
 /// was no reply.
-fn is_unanswered(list: &str, address: IpAddr) -> bool {
-    list.lines().skip(1).any(|line| {
-        let mut parts = line.split_whitespace();
-        let is_it = parts.next().and_then(|text| text.parse::<IpAddr>().ok()) == Some(address);
-        is_it && parts.nth(1) == Some("0x0")
+fn is_unanswered(table: &str, address: IpAddr) -> bool {
+    table.lines().skip(1).any(|line| {
+        let mut columns = line.split_whitespace();
+        let is_match = columns.next().and_then(|text| text.parse::<IpAddr>().ok()) == Some(address);
+        is_match && columns.nth(1) == Some("0x0")
     })
 }
 
@@ -41,12 +44,12 @@ mod tests {
 
     #[test]
     fn who_was_asked_for_in_vain_is_nobody() {
-        let list = "IP address       HW type     Flags       HW address            Mask     Device\n\
+        let table = "IP address       HW type     Flags       HW address            Mask     Device\n\
                     10.99.7.1        0x1         0x2         6e:0f:5e:00:00:01     *        eth0\n\
                     10.99.7.3        0x1         0x0         00:00:00:00:00:00     *        eth0\n";
-        assert!(is_unanswered(list, [10, 99, 7, 3].into()));
-        assert!(!is_unanswered(list, [10, 99, 7, 1].into()));
-        assert!(!is_unanswered(list, [10, 99, 7, 2].into()));
+        assert!(is_unanswered(table, [10, 99, 7, 3].into()));
+        assert!(!is_unanswered(table, [10, 99, 7, 1].into()));
+        assert!(!is_unanswered(table, [10, 99, 7, 2].into()));
         assert!(!is_unanswered("", [10, 99, 7, 2].into()));
     }
 }

@@ -2,9 +2,9 @@
 //! sender dials, and a response returns on the connection of its request. Unknown nodes are
 //! refused. A caller without a certificate reaches only [`Inbox::guest`].
 //!
-//! The transport never retries or stores a message. It drops what it cannot send and tells the
-//! caller. Queues are bounded (`base::limits`): a full gossip queue drops its oldest message, and
-//! the other lanes refuse new ones.
+//! The transport never retries or stores a message. It drops what it cannot send and reports that
+//! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
+//! lanes refuse new ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ use crate::peer::cut::Cuts;
 use crate::peer::incarnations::Incarnations;
 use crate::peer::lane::{OutLane, PerLane};
 use crate::peer::serve::InLane;
-use crate::peer::stream::Ended;
+use crate::peer::stream::Disconnect;
 use crate::peer::trouble::Trouble;
 use crate::peer::twins::DuplicateNode;
 use crate::task::Tasks;
@@ -56,25 +56,26 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-/// Time limit for the handshake. For a guest it also covers the request and the response.
+/// The timeout of the handshake. For a guest or a crash sender it also covers the request and the
+/// response.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Concurrent guest requests. Each costs a command of the control group.
+/// The limit on concurrent guest requests, each of which costs a command of the control group.
 const GUESTS_MAX: usize = 8;
 /// How long the later of two incarnations of a node must be silent before the earlier one is
 /// admitted again. It exceeds any restart, so that the two do not alternate.
-const TWIN_REMEMBERED: Duration = Duration::from_secs(60);
-/// Concurrent crash senders. Each costs a synced file.
+const TWIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit on concurrent crash senders, each of which costs a synced file.
 const CRASH_SENDERS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub struct Settings {
     pub listener: std::net::TcpListener,
-    /// Differs from [`VERSIONS`] only in tests.
+    /// The supported protocol versions. Only tests use others than [`VERSIONS`].
     pub versions: Versions,
-    /// Differs from `ARRIVAL_TIMEOUT` only in tests.
+    /// Only tests use another value than `ARRIVAL_TIMEOUT`.
     pub arrival_timeout: Duration,
-    /// Differs from `TWIN_REMEMBERED` only in tests.
-    pub twin_remembered: Duration,
+    /// Only tests use another value than `TWIN_TIMEOUT`.
+    pub twin_timeout: Duration,
     pub incarnation: Option<Incarnation>,
 }
 
@@ -85,7 +86,7 @@ impl Settings {
             listener,
             versions: VERSIONS,
             arrival_timeout: ARRIVAL_TIMEOUT,
-            twin_remembered: TWIN_REMEMBERED,
+            twin_timeout: TWIN_TIMEOUT,
             incarnation: None,
         })
     }
@@ -94,27 +95,30 @@ impl Settings {
 /// Handles incoming traffic. A panic in a message or request handler is counted and affects nothing
 /// else.
 pub trait Inbox: Send + Sync + 'static {
-    /// Must not block, because that stalls the whole connection.
+    /// Handles a one-way message. It must not block, because that stalls the whole connection.
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>);
 
-    /// Answers a request of an admitted node. Runs to completion even if the caller has given up.
+    /// Handles a request of an admitted node. It runs to completion even if the caller has given
+    /// up.
     fn question(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Answers the single request of a machine that has not joined yet. Cancelled on timeout.
+    /// Handles the single request of a machine that has not joined yet. The future is dropped on
+    /// timeout.
     fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Answers the single request of an admitted node's crash sender. Cancelled on timeout.
+    /// Handles the single request of an admitted node's crash sender. The future is dropped on
+    /// timeout.
     fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Whether a peer with a valid certificate also has the key of the node that it names.
-    fn has_its_key(&self, proof: &Proof) -> bool;
+    fn is_key_trusted(&self, proof: &Proof) -> bool;
 
     /// Whether an unknown node may use the control lane. The local member list may be stale, and
-    /// its updates arrive on that lane. False for a node that is known to be removed and to have
-    /// lost its vote.
-    fn may_speak(&self, node: NodeId) -> bool;
+    /// its updates arrive on that lane. It returns false for a node that is known to be removed and
+    /// to have lost its vote.
+    fn may_use_control_lane(&self, node: NodeId) -> bool;
 
     /// Reports two machines with one node id, which may be this node's.
     fn twin(&self, twin: DuplicateNode);
@@ -125,7 +129,7 @@ pub trait Inbox: Send + Sync + 'static {
         None
     }
 
-    /// Called when a peer reports that this node was removed from the cluster.
+    /// Handles a peer's report that this node was removed from the cluster.
     fn is_removed(&self, _by: NodeId, _why: &str) {}
 }
 
@@ -166,8 +170,8 @@ pub enum CallError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneState {
-    /// The first dial, or the immediate redial after a healthy connection ended. Messages are
-    /// queued.
+    /// The lane dials for the first time, or redials at once after a healthy connection ended.
+    /// Messages are queued.
     Dialling,
     Up,
     /// Dialling failed and is retried. Messages are refused.
@@ -192,9 +196,10 @@ pub struct LaneView {
 pub struct LinkView {
     pub node: NodeId,
     pub addresses: Vec<String>,
-    /// In the order of [`Lane::ALL`].
+    /// The lanes, in the order of [`Lane::ALL`].
     pub lanes: Vec<LaneView>,
-    pub last_heard: Option<Instant>,
+    /// When bytes last arrived from the peer on any lane.
+    pub last_received: Option<Instant>,
 }
 
 /// A handle to the transport. Clones share its state.
@@ -205,17 +210,17 @@ struct Shared {
     node: NodeId,
     versions: Versions,
     arrival_timeout: Duration,
-    twin_remembered: Duration,
+    twin_timeout: Duration,
     incarnation: Option<Incarnation>,
     tls: RwLock<PeerTls>,
     inbox: Arc<dyn Inbox>,
     counters: Counters,
-    peers: RwLock<Known>,
+    peers: RwLock<PeerMap>,
     cuts: Mutex<Cuts>,
-    /// See [`Peers::lose`].
-    lost_percent: AtomicU8,
+    /// The share of incoming frames that a drill drops. See [`Peers::lose`].
+    loss_percent: AtomicU8,
     /// This node's former addresses. A peer that moved may have been given one of them.
-    left: Mutex<Vec<String>>,
+    former_addresses: Mutex<Vec<String>>,
     arrivals: Arrivals,
     guests: Arc<Semaphore>,
     crash_senders: Arc<Semaphore>,
@@ -227,21 +232,22 @@ struct Shared {
 struct Peer {
     node: NodeId,
     /// Whether [`Peers::know`] declared it a member. Otherwise it may use only the control lane.
-    named: AtomicBool,
+    is_member: AtomicBool,
     addresses: Mutex<Vec<String>>,
     /// An address hint from [`Peers::find`], or from a dial for another node that reached this
     /// peer.
-    found: Mutex<Option<String>>,
+    address_hint: Mutex<Option<String>>,
     out: PerLane<OutLane>,
     inbound: PerLane<InLane>,
-    gone: watch::Sender<bool>,
+    /// Becomes true in [`Peers::forget`], which ends the tasks of this peer's lanes.
+    forgotten: watch::Sender<bool>,
     incarnations: Incarnations,
     /// Where the previous incarnation listened.
-    before: Mutex<Option<SocketAddr>>,
+    previous_address: Mutex<Option<SocketAddr>>,
 }
 
 impl Peers {
-    /// Starts listening, with no known peers. Needs a tokio runtime.
+    /// Starts listening, with no known peers. It must be called within a tokio runtime.
     pub fn start(
         settings: Settings,
         identity: &PeerIdentity,
@@ -250,19 +256,20 @@ impl Peers {
         let tls = PeerTls::new(identity).map_err(io::Error::other)?;
         settings.listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(settings.listener)?;
+
         let shared = Arc::new(Shared {
             node: identity.node,
             versions: settings.versions,
             arrival_timeout: settings.arrival_timeout,
-            twin_remembered: settings.twin_remembered,
+            twin_timeout: settings.twin_timeout,
             incarnation: settings.incarnation,
             tls: RwLock::new(tls),
             inbox,
             counters: Counters::default(),
             peers: RwLock::default(),
             cuts: Mutex::default(),
-            lost_percent: AtomicU8::new(0),
-            left: Mutex::default(),
+            loss_percent: AtomicU8::new(0),
+            former_addresses: Mutex::default(),
             arrivals: Arrivals::default(),
             guests: Arc::new(Semaphore::new(GUESTS_MAX)),
             crash_senders: Arc::new(Semaphore::new(CRASH_SENDERS_MAX)),
@@ -270,9 +277,10 @@ impl Peers {
             address: listener.local_addr()?,
             changes: watch::Sender::new(0),
         });
+
         shared
             .tasks
-            .vital("peers", arrive::listen(Arc::clone(&shared), listener));
+            .spawn_vital("peers", arrive::listen(Arc::clone(&shared), listener));
         Ok(Self(shared))
     }
 
@@ -291,63 +299,67 @@ impl Peers {
     /// peers, or while stopping.
     pub fn know(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
         addresses.truncate(PEER_ADDRESSES_MAX);
+
         let shared = &self.0;
         let mut peers = shared.peers.write();
+
         if let Some(peer) = peers.get(&node) {
-            peer.named.store(true, Ordering::Relaxed);
+            peer.is_member.store(true, Ordering::Relaxed);
             let mut known = peer.addresses.lock();
             if *known != addresses {
                 *known = addresses;
-                Lane::ALL
-                    .into_iter()
-                    .for_each(|lane| peer.out.of(lane).redial.notify_one());
+                for lane in Lane::ALL {
+                    peer.out.of(lane).redial.notify_one();
+                }
             }
             return true;
         }
-        Shared::begin(shared, &mut peers, node, addresses, true).is_some()
+
+        Shared::add_peer(shared, &mut peers, node, addresses, true).is_some()
     }
 
-    /// Adds a hint (`host:port`) of where a known node is. It is dialled there first.
+    /// Adds a hint (`host:port`) of where a known node is. The next dial tries that address first.
     pub fn find(&self, node: NodeId, address: String) {
         self.0.find(node, address);
     }
 
     /// Sets this node's former addresses, where unreachable peers are dialled as a last resort.
     pub fn left(&self, addresses: Vec<String>) {
-        *self.0.left.lock() = addresses;
+        *self.0.former_addresses.lock() = addresses;
     }
 
     /// The remote address of this node's connections to `node`.
     pub fn reaches_at(&self, node: NodeId) -> Option<SocketAddr> {
-        self.0.peer(node)?.listens_at()
+        self.0.peer(node)?.listen_address()
     }
 
     /// Stops admitting a node. Its connections close, and pending calls to it fail.
     pub fn forget(&self, node: NodeId) {
         let peer = self.0.peers.write().remove(&node);
         if let Some(peer) = peer {
-            peer.gone.send_replace(true);
-            Lane::ALL
-                .into_iter()
-                .for_each(|lane| peer.out.of(lane).end());
+            peer.forgotten.send_replace(true);
+            for lane in Lane::ALL {
+                peer.out.of(lane).end();
+            }
             self.0.changed();
         }
     }
 
-    /// Makes the nodes that are not known as members prove themselves again.
-    pub fn forget_unnamed(&self) {
-        let is_unnamed = |node: &NodeId| {
-            self.0
-                .peer(*node)
-                .is_some_and(|peer| !peer.named.load(Ordering::Relaxed))
-        };
-        self.known()
-            .into_iter()
-            .filter(is_unnamed)
-            .for_each(|node| self.forget(node));
+    /// Forgets the peers that [`Peers::know`] has not declared members, so that they must pass
+    /// admission again.
+    pub fn forget_non_members(&self) {
+        for node in self.known() {
+            let is_non_member = self
+                .0
+                .peer(node)
+                .is_some_and(|peer| !peer.is_member.load(Ordering::Relaxed));
+            if is_non_member {
+                self.forget(node);
+            }
+        }
     }
 
-    /// Sorted by id.
+    /// The ids of all peers, in ascending order.
     pub fn known(&self) -> Vec<NodeId> {
         self.0.peers.read().keys().copied().collect()
     }
@@ -358,7 +370,7 @@ impl Peers {
         let dropped = peer
             .out
             .of(lane)
-            .say(body)
+            .send_message(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
         self.0.count_dropped(dropped);
         Ok(())
@@ -371,32 +383,32 @@ impl Peers {
         to: NodeId,
         lane: Lane,
         body: &[u8],
-        within: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Vec<u8>, CallError>> + Send + use<> {
-        let asked = self.ask(to, lane, body);
+        let pending = self.queue_request(to, lane, body);
         let shared = Arc::clone(&self.0);
+
         async move {
-            let answer = asked?.wait(within).await;
-            if answer == Err(CallError::TimedOut) {
+            let response = pending?.wait(timeout).await;
+            if response == Err(CallError::TimedOut) {
                 shared.counters.add(Count::CallTimedOut);
             }
-            answer
+            response
         }
     }
 
-    fn ask(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
+    fn queue_request(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
-        let asked = peer
+        let (id, receiver, dropped) = peer
             .out
             .of(lane)
-            .ask(body)
-            .inspect_err(|error| self.0.count_unsent(*error));
-        let (id, answer, dropped) = asked?;
+            .send_request(body)
+            .inspect_err(|error| self.0.count_unsent(*error))?;
         self.0.count_dropped(dropped);
-        Ok(PendingCall::new(peer, lane, id, answer))
+        Ok(PendingCall::new(peer, lane, id, receiver))
     }
 
-    /// Sorted by node id.
+    /// The state of the links to all peers, sorted by node id.
     pub fn links(&self) -> Vec<LinkView> {
         let peers = self.0.peers.read();
         peers.values().map(|peer| peer.view()).collect()
@@ -406,7 +418,7 @@ impl Peers {
     /// samples.
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
-        peers.get(&node)?.out.of(dial::TIMED).round_trip()
+        peers.get(&node)?.out.of(dial::TIMED_LANE).round_trip()
     }
 
     pub fn pings(&self, node: NodeId) -> round_trips::Pings {
@@ -414,24 +426,24 @@ impl Peers {
             .peers
             .read()
             .get(&node)
-            .map(|peer| peer.out.of(dial::TIMED).pings())
+            .map(|peer| peer.out.of(dial::TIMED_LANE).pings())
             .unwrap_or_default()
     }
 
-    /// Time since anything arrived from a peer, including pings. `None` if nothing ever did.
-    pub fn heard_ago(&self, node: NodeId) -> Option<Duration> {
+    /// The time since anything arrived from a peer, including pings. `None` if nothing ever did.
+    pub fn since_last_received(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
-        peers.get(&node)?.last_heard().map(|at| at.elapsed())
+        peers.get(&node)?.last_received().map(|at| at.elapsed())
     }
 
     /// Whether dialling a peer has failed on this lane, so that calls are refused.
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
         self.0
             .peer(node)
-            .is_none_or(|peer| peer.out.of(lane).seen().link == LaneState::Down)
+            .is_none_or(|peer| peer.out.of(lane).status().state == LaneState::Down)
     }
 
-    /// Bytes queued for all peers.
+    /// The number of bytes that are queued on all outgoing lanes.
     pub fn waiting_bytes(&self) -> usize {
         let peers = self.0.peers.read();
         peers
@@ -440,7 +452,7 @@ impl Peers {
             .sum()
     }
 
-    /// Changes whenever a connection opens or closes.
+    /// Subscribes to a counter that changes whenever a connection opens or closes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
@@ -452,18 +464,18 @@ impl Peers {
     /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`,
     /// in both directions. `None` means all nodes or all lanes.
     pub fn cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
-        // Same lock order as in `know`.
+        // Lock in the same order as `know`, to avoid a deadlock.
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
         cuts.set(lane, node, cut);
-        for (peer, lane) in peers
-            .values()
-            .flat_map(|peer| Lane::ALL.map(|lane| (peer, lane)))
-        {
-            let out = peer.out.of(lane);
-            out.cut
-                .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
-            out.redial.notify_one();
+
+        for peer in peers.values() {
+            for lane in Lane::ALL {
+                let out = peer.out.of(lane);
+                out.cut
+                    .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
+                out.redial.notify_one();
+            }
         }
     }
 
@@ -471,7 +483,7 @@ impl Peers {
     /// probability.
     pub fn lose(&self, percent: u8) {
         self.0
-            .lost_percent
+            .loss_percent
             .store(percent.min(100), Ordering::Relaxed);
     }
 
@@ -482,52 +494,56 @@ impl Peers {
     }
 }
 
-type Known = BTreeMap<NodeId, Arc<Peer>>;
+type PeerMap = BTreeMap<NodeId, Arc<Peer>>;
 
 impl Shared {
     /// Whether to drop the frame that just arrived.
-    fn loses(&self) -> bool {
-        let percent = self.lost_percent.load(Ordering::Relaxed);
-        // Without entropy nothing is lost.
-        percent > 0 && rng::nonzero_u64().is_ok_and(|drawn| drawn % 100 < u64::from(percent))
+    fn should_drop_frame(&self) -> bool {
+        let percent = self.loss_percent.load(Ordering::Relaxed);
+        // If the random source fails, the frame is kept.
+        percent > 0 && rng::nonzero_u64().is_ok_and(|random| random % 100 < u64::from(percent))
     }
 
     /// Adds an unknown node that may use the control lane. `None` if there are too many peers.
-    fn meet(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
+    fn add_non_member(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write();
         match peers.get(&node) {
             Some(peer) => Some(Arc::clone(peer)),
-            None => Self::begin(self, &mut peers, node, Vec::new(), false),
+            None => Self::add_peer(self, &mut peers, node, Vec::new(), false),
         }
     }
 
-    fn begin(
+    /// Adds a peer and starts dialling its lanes. `None` for this node itself, if there are too
+    /// many peers, or while stopping.
+    fn add_peer(
         shared: &Arc<Self>,
-        peers: &mut Known,
+        peers: &mut PeerMap,
         node: NodeId,
         addresses: Vec<String>,
-        named: bool,
+        is_member: bool,
     ) -> Option<Arc<Peer>> {
         if node == shared.node || peers.len() >= PEERS_MAX || shared.tasks.is_stopped() {
             return None;
         }
+
         let cuts = shared.cuts.lock();
         let peer = Arc::new(Peer {
             node,
-            named: AtomicBool::new(named),
+            is_member: AtomicBool::new(is_member),
             addresses: Mutex::new(addresses),
-            found: Mutex::default(),
+            address_hint: Mutex::default(),
             out: PerLane::new(|lane| OutLane::new(lane, cuts.is_cut(lane, node))),
             inbound: PerLane::new(|_| InLane::default()),
-            gone: watch::Sender::new(false),
+            forgotten: watch::Sender::new(false),
             incarnations: Incarnations::default(),
-            before: Mutex::default(),
+            previous_address: Mutex::default(),
         });
         peers.insert(node, Arc::clone(&peer));
+
         for lane in Lane::ALL {
-            shared.tasks.dial(
+            shared.tasks.spawn_outgoing_lane(
                 lane,
-                dial::keep(Arc::clone(shared), Arc::clone(&peer), lane),
+                dial::keep_connected(Arc::clone(shared), Arc::clone(&peer), lane),
             );
         }
         Some(peer)
@@ -541,26 +557,28 @@ impl Shared {
         self.peers.read().get(&node).cloned()
     }
 
-    fn left(&self) -> Vec<String> {
-        self.left.lock().clone()
+    fn former_addresses(&self) -> Vec<String> {
+        self.former_addresses.lock().clone()
     }
 
-    /// The hint need not be trusted, because the handshake verifies who is at that address.
+    /// Records an address hint. It need not be trusted, because the handshake verifies who is at
+    /// that address.
     fn find(&self, node: NodeId, address: String) {
         let Some(peer) = self.peer(node) else { return };
-        let before = peer.found.lock().replace(address);
-        // Only for the first hint. Otherwise two peers that refuse, each found while dialling the
-        // other, would trigger redials without a pause.
-        if before.is_none() {
-            peer.redial_lost();
+        let previous_hint = peer.address_hint.lock().replace(address);
+
+        // Only the first hint triggers a redial. Otherwise two peers that refuse, each found while
+        // dialling the other, would trigger redials without a pause.
+        if previous_hint.is_none() {
+            peer.redial_down_lanes();
         }
     }
 
     /// Returns when the peer is forgotten or the transport stops.
-    async fn is_left_by(&self, peer: &Peer) {
-        let mut gone = peer.gone.subscribe();
+    async fn peer_closed(&self, peer: &Peer) {
+        let mut forgotten = peer.forgotten.subscribe();
         tokio::select! {
-            _ = gone.wait_for(|gone| *gone) => {}
+            _ = forgotten.wait_for(|forgotten| *forgotten) => {}
             () = self.tasks.stopped() => {}
         }
     }
@@ -581,11 +599,14 @@ impl Shared {
         }
     }
 
-    fn count_end(&self, ended: &Ended) {
+    fn count_disconnect(&self, ended: &Disconnect) {
         match ended {
-            Ended::Frame(error) => self.counters.add(Count::from(*error)),
-            Ended::Silent => self.counters.add(Count::FellSilent),
-            Ended::Closed | Ended::Io(_) | Ended::Replaced | Ended::Unneeded => {}
+            Disconnect::Frame(error) => self.counters.add(Count::from(*error)),
+            Disconnect::Silent => self.counters.add(Count::IdleTimedOut),
+            Disconnect::Closed
+            | Disconnect::Io(_)
+            | Disconnect::Replaced
+            | Disconnect::Unneeded => {}
         }
     }
 }
@@ -596,56 +617,56 @@ impl Peer {
     }
 
     /// The addresses to dial, the likeliest first.
-    fn places(&self) -> Vec<String> {
-        let found = self.found.lock().clone();
-        let mut places = self.addresses();
-        places.retain(|place| Some(place) != found.as_ref());
-        found.into_iter().chain(places).collect()
+    fn dial_addresses(&self) -> Vec<String> {
+        let hint = self.address_hint.lock().clone();
+        let mut addresses = self.addresses();
+        addresses.retain(|address| Some(address) != hint.as_ref());
+        hint.into_iter().chain(addresses).collect()
     }
 
-    /// Drops the address hint unless it is `now`, where the peer was just reached.
-    fn forget_found(&self, now: &str) {
-        self.found.lock().take_if(|found| *found != now);
+    /// Drops the address hint unless the peer was just reached at that address.
+    fn clear_stale_hint(&self, reached_at: &str) {
+        self.address_hint.lock().take_if(|hint| *hint != reached_at);
     }
 
     /// Makes every lane that is down redial at once.
-    fn redial_lost(&self) {
-        let all = Lane::ALL.into_iter().map(|lane| self.out.of(lane));
-        all.filter(|out| out.seen().link == LaneState::Down)
-            .for_each(|out| out.redial.notify_one());
+    fn redial_down_lanes(&self) {
+        for lane in Lane::ALL {
+            let out = self.out.of(lane);
+            if out.status().state == LaneState::Down {
+                out.redial.notify_one();
+            }
+        }
     }
 
-    fn last_heard(&self) -> Option<Instant> {
-        let heard = Lane::ALL.map(|lane| {
-            self.out
-                .of(lane)
-                .heard
-                .last()
-                .max(self.inbound.of(lane).heard.last())
+    fn last_received(&self) -> Option<Instant> {
+        let per_lane = Lane::ALL.map(|lane| {
+            let outgoing = self.out.of(lane).last_received.last();
+            let incoming = self.inbound.of(lane).last_received.last();
+            outgoing.max(incoming)
         });
-        heard.into_iter().flatten().max()
+        per_lane.into_iter().flatten().max()
     }
 
     fn view(&self) -> LinkView {
         let lanes = Lane::ALL.map(|lane| {
-            let seen = self.out.of(lane).seen();
+            let status = self.out.of(lane).status();
             let inbound = self.inbound.of(lane).is_connected();
-            let state = seen.link;
-            let since = seen.since;
             LaneView {
                 lane,
-                state,
-                since,
-                address: seen.address,
+                state: status.state,
+                since: status.since,
+                address: status.address,
                 inbound,
-                why: seen.why,
+                why: status.trouble,
             }
         });
+
         LinkView {
             node: self.node,
             addresses: self.addresses(),
             lanes: lanes.to_vec(),
-            last_heard: self.last_heard(),
+            last_received: self.last_received(),
         }
     }
 }

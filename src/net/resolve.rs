@@ -24,14 +24,18 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
     if bare.eq_ignore_ascii_case("localhost") {
         return Ok(vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)]);
     }
-    let listed =
-        Hosts::from_system().map_or_else(|_unreadable| Vec::new(), |hosts| listed(&hosts, bare));
+
+    let listed = match Hosts::from_system() {
+        Ok(hosts) => lookup_in_hosts(&hosts, bare),
+        Err(_unreadable) => Vec::new(),
+    };
     if !listed.is_empty() {
         return Ok(listed
             .into_iter()
             .map(|address| SocketAddr::new(address, port))
             .collect());
     }
+
     let failed = |reason: String| ResolveError {
         name: host.to_owned(),
         reason,
@@ -42,6 +46,7 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
         .lookup_ip(bare)
         .await
         .map_err(|error| failed(error.to_string()))?;
+
     let addresses: Vec<_> = found
         .iter()
         .map(|address| SocketAddr::new(address, port))
@@ -53,7 +58,8 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
     }
 }
 
-/// The DNS servers that [`resolve`] asks. It asks none if their list cannot be read. Blocks.
+/// The DNS servers that [`resolve`] queries. There are none if their list cannot be read. This
+/// function blocks.
 pub fn servers() -> Vec<SocketAddr> {
     let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else {
         return Vec::new();
@@ -67,10 +73,11 @@ pub fn servers() -> Vec<SocketAddr> {
 
 /// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the
 /// address family that the file lacks, and does not start without a configured server.
-fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
+fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();
     };
+
     let lookups = [RecordType::A, RecordType::AAAA]
         .map(|kind| hosts.lookup_static_host(&Query::query(name.clone(), kind)));
     lookups
@@ -85,7 +92,7 @@ fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
 mod tests {
     use hickory_resolver::Hosts;
 
-    use super::listed;
+    use super::lookup_in_hosts;
 
     #[test]
     fn a_name_in_the_hosts_file_has_the_addresses_that_are_there() {
@@ -93,7 +100,7 @@ mod tests {
         let file = "192.0.2.2 box2.example box2 # the second\n2001:db8::3 Box3\n192.0.2.4 box4\n2001:db8::4 box4\n";
         hosts.read_hosts_conf(file.as_bytes()).unwrap();
         let found = |name: &str| {
-            listed(&hosts, name)
+            lookup_in_hosts(&hosts, name)
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()

@@ -14,7 +14,8 @@ pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
 }
 
 /// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities.
-/// `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.
+/// `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's. This function blocks, and fails if it
+/// finds no authority.
 pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String> {
     if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
         let found = CertificateDer::pem_slice_iter(text.as_bytes())
@@ -26,13 +27,17 @@ pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String>
             Ok(found)
         };
     }
+
     let file = given.map(Path::new);
     let found = match file {
         Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
         None => rustls_native_certs::load_native_certs(),
     };
+    if !found.certs.is_empty() {
+        return Ok(found.certs);
+    }
+
     match file {
-        _ if !found.certs.is_empty() => Ok(found.certs),
         Some(file) => Err(format!(
             "no certificate authority can be read from {}",
             file.display()

@@ -5,46 +5,49 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Read limit for the routing table: a thousand lines of 128 bytes.
+/// The read limit for the routing table: a thousand lines of 128 bytes.
 const ROUTES_BYTES_MAX: u64 = 128 * 1024;
 
 /// The kernel's main table of IPv4 routes.
 const TABLE: &str = "/proc/net/route";
 /// `RTF_UP` in `linux/route.h`.
-const UP: u32 = 1;
+const FLAG_UP: u32 = 1;
 
-/// Consults only the main table, and ignores policy rules for particular sources or users.
+/// The interface that leads to an IPv4 address. Only the main table is consulted, so policy rules
+/// for particular sources or users are ignored.
 pub fn interface_to(address: IpAddr) -> Option<String> {
     let IpAddr::V4(address) = address.to_canonical() else {
         return None;
     };
+
     let mut table = String::new();
     File::open(TABLE)
         .ok()?
         .take(ROUTES_BYTES_MAX)
         .read_to_string(&mut table)
         .ok()?;
-    out_of(&table, address).map(ToOwned::to_owned)
+    select_interface(&table, address).map(ToOwned::to_owned)
 }
 
 /// After a header line, the columns are interface, destination, gateway, flags, two counts, metric,
 /// mask and more. Addresses are in native byte order. The longest prefix wins, then the lowest
 /// metric.
-fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
+fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
     let routes = table.lines().skip(1).filter_map(|line| {
-        let parts: Vec<&str> = line.split_whitespace().collect();
-        let number = |at: usize| u32::from_str_radix(parts.get(at)?, 16).ok();
-        let to = number(1)?;
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let number = |index: usize| u32::from_str_radix(columns.get(index)?, 16).ok();
+        let destination = number(1)?;
         let flags = number(3)?;
         let mask = number(7)?;
-        let metric: u32 = parts.get(6)?.parse().ok()?;
-        (flags & UP != 0 && address & mask == to).then_some((
-            *parts.first()?,
-            mask.count_ones(),
-            metric,
-        ))
+        let metric: u32 = columns.get(6)?.parse().ok()?;
+
+        if flags & FLAG_UP == 0 || address & mask != destination {
+            return None;
+        }
+        Some((*columns.first()?, mask.count_ones(), metric))
     });
+
     routes
         .max_by_key(|(_, bits, metric)| (*bits, std::cmp::Reverse(*metric)))
         .map(|(interface, ..)| interface)
@@ -52,7 +55,7 @@ fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
 
 #[cfg(all(test, target_endian = "little"))]
 mod tests {
-    use super::out_of;
+    use super::select_interface;
 
     #[test]
     fn the_narrowest_route_in_force_wins_and_of_those_the_cheapest() {
@@ -62,16 +65,16 @@ mod tests {
                      eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
                      vpn0\t0300000A\t00000000\t0005\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n\
                      old0\t0400000A\t00000000\t0000\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n";
-        let to = |last: u8| out_of(table, [10, 0, 0, last].into());
+        let to = |last: u8| select_interface(table, [10, 0, 0, last].into());
         assert_eq!(
             (to(2), to(3), to(4)),
             (Some("eth0"), Some("vpn0"), Some("eth0"))
         );
-        assert_eq!(out_of(table, [192, 0, 2, 1].into()), Some("eth1"));
+        assert_eq!(select_interface(table, [192, 0, 2, 1].into()), Some("eth1"));
         assert_eq!(
             (
-                out_of("", [10, 0, 0, 2].into()),
-                out_of("a b\nc", [10, 0, 0, 2].into())
+                select_interface("", [10, 0, 0, 2].into()),
+                select_interface("a b\nc", [10, 0, 0, 2].into())
             ),
             (None, None)
         );

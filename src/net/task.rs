@@ -18,9 +18,10 @@ pub(super) struct Tasks {
     running: Arc<watch::Sender<usize>>,
 }
 
-struct Counted(Arc<watch::Sender<usize>>);
+/// Decrements the number of running tasks on drop, even if its task is aborted.
+struct RunningGuard(Arc<watch::Sender<usize>>);
 
-impl Drop for Counted {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.send_modify(|running| *running -= 1);
     }
@@ -41,37 +42,45 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        run(self.counted(tasks::once(name, task)))
+        spawn_on_runtime(self.counted(tasks::once(name, task)))
     }
 
     /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it
     /// restarts the process.
-    pub(super) fn vital(
+    pub(super) fn spawn_vital(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        run(self.counted(tasks::vital(name, task, end)))
+        spawn_on_runtime(self.counted(tasks::vital(name, task, exit_after_failure)))
     }
 
-    /// Like [`Tasks::vital`], for the task of an outgoing lane.
-    pub(super) fn dial(&self, lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
-        run_for(
+    /// Like [`Tasks::spawn_vital`], for the task of an outgoing lane.
+    pub(super) fn spawn_outgoing_lane(
+        &self,
+        lane: Lane,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        spawn_for_lane(
             lane,
-            self.counted(tasks::vital("lane to a peer", task, end)),
+            self.counted(tasks::vital("lane to a peer", task, exit_after_failure)),
         );
     }
 
     /// Like [`Tasks::spawn`], for the task of an incoming lane.
-    pub(super) fn serve(&self, lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
-        run_for(lane, self.counted(tasks::once("lane from a peer", task)));
+    pub(super) fn spawn_incoming_lane(
+        &self,
+        lane: Lane,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        spawn_for_lane(lane, self.counted(tasks::once("lane from a peer", task)));
     }
 
     fn counted(&self, task: Metered<()>) -> impl Future<Output = ()> + Send + 'static {
         self.running.send_modify(|running| *running += 1);
-        let counted = Counted(Arc::clone(&self.running));
+        let guard = RunningGuard(Arc::clone(&self.running));
         async move {
-            let _counted = counted;
+            let _guard = guard;
             task.await;
         }
     }
@@ -100,23 +109,24 @@ pub(super) fn spawn(
     name: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    run(tasks::once(name, task))
+    spawn_on_runtime(tasks::once(name, task))
 }
 
 /// Spawns the handler of a request. Nothing waits for it.
-pub(super) fn answer(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
-    run_for(lane, tasks::once("answer to a peer", task));
+pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+    spawn_for_lane(lane, tasks::once("answer to a peer", task));
 }
 
-/// Gossip and the control group must not wait behind the requests of clients.
-fn run_for(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+/// Only tasks of the request lane join the request queue, because gossip and the control group must
+/// not wait behind the requests of clients.
+fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     match lane {
         Lane::Requests => tasks::request_queue::spawn(task),
-        Lane::Gossip | Lane::Control | Lane::Bulk => drop(run(task)),
+        Lane::Gossip | Lane::Control | Lane::Bulk => drop(spawn_on_runtime(task)),
     }
 }
 
-fn end(name: &'static str, why: &str) {
+fn exit_after_failure(name: &'static str, why: &str) {
     tracing::error!(
         task = name,
         why,
@@ -129,6 +139,6 @@ fn end(name: &'static str, why: &str) {
     clippy::disallowed_methods,
     reason = "the one place of this layer that spawns"
 )]
-fn run(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+fn spawn_on_runtime(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(task)
 }

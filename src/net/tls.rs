@@ -21,7 +21,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::tls::verify::Shown;
+use crate::tls::verify::ServerChain;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_proto::access::certificate;
@@ -37,9 +37,9 @@ const PROTOCOL: &[u8] = b"ringfort-peer";
 pub struct PeerIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// While it is being replaced, the other authority follows.
+    /// The authority's certificate. During a replacement, that of the other authority follows it.
     pub authority: String,
-    /// Names the cluster and the node. Its vouchers follow.
+    /// The certificate that names the cluster and the node, followed by its vouchers.
     pub certificate: String,
     pub key: Redacted<String>,
 }
@@ -55,42 +55,51 @@ impl PeerTls {
     pub fn new(identity: &PeerIdentity) -> Result<Self, Error> {
         let authority = certificate(&identity.authority)?;
         let own = certificate(&identity.certificate)?;
-        if named(&own) != Some((identity.cluster, identity.node)) {
+        if node_identity(&own) != Some((identity.cluster, identity.node)) {
             return Err(Error::InvalidCertificate(CertificateError::NotValidForName));
         }
         let key = PrivateKeyDer::from_pem_slice(identity.key.reveal().as_bytes())
             .map_err(|error| Error::General(format!("the node's key: {error}")))?;
+
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        following(&identity.authority)?
-            .into_iter()
-            .try_for_each(|other| roots.add(other))?;
-        let peers = Arc::new(Peers {
+        for other in remaining_certificates(&identity.authority)? {
+            roots.add(other)?;
+        }
+        let node_verifier = Arc::new(NodeVerifier {
             cluster: Some(identity.cluster),
-            authority: verifier(roots)?,
+            authority: chain_verifier(roots)?,
         });
+
         // Include the authority, because a guest knows only its fingerprint.
-        let chain = [vec![own, authority], following(&identity.certificate)?].concat();
+        let chain = [
+            vec![own, authority],
+            remaining_certificates(&identity.certificate)?,
+        ]
+        .concat();
+
         let server =
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-        let listening = Arc::<Peers>::clone(&peers);
+        let client_verifier = Arc::<NodeVerifier>::clone(&node_verifier);
         let mut server = server
-            .with_client_cert_verifier(listening)
+            .with_client_cert_verifier(client_verifier)
             .with_single_cert(chain.clone(), key.clone_key())?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
+
         let client =
             ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client = client
             .dangerous()
-            .with_custom_certificate_verifier(verify::servers_by(move |shown| {
-                peers.check_server(shown)
+            .with_custom_certificate_verifier(verify::servers_by(move |presented| {
+                node_verifier.check_server(presented)
             }))
             .with_client_auth_cert(chain, key)?;
+
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
-            connector: TlsConnector::from(Arc::new(ready(client))),
+            connector: TlsConnector::from(Arc::new(configure_client(client))),
             cluster: identity.cluster,
         })
     }
@@ -106,16 +115,16 @@ impl PeerTls {
         if session.alpn_protocol() != Some(PROTOCOL) {
             return Err(io::Error::other(Error::NoApplicationProtocol));
         }
-        let caller = match session.peer_certificates().and_then(<[_]>::first) {
-            None => None,
-            Some(shown) => {
-                let who = named(shown).filter(|(cluster, _)| *cluster == self.cluster);
-                Some(who.ok_or_else(|| {
-                    io::Error::other(Error::InvalidCertificate(CertificateError::NotValidForName))
-                })?)
-            }
+
+        let Some(presented) = session.peer_certificates().and_then(<[_]>::first) else {
+            return Ok((stream, None));
         };
-        Ok((stream, caller.map(|(_, node)| node)))
+        match node_identity(presented) {
+            Some((cluster, node)) if cluster == self.cluster => Ok((stream, Some(node))),
+            _ => Err(io::Error::other(Error::InvalidCertificate(
+                CertificateError::NotValidForName,
+            ))),
+        }
     }
 
     /// Performs the client's handshake, and fails unless the server is `node`.
@@ -138,24 +147,30 @@ pub(super) async fn dial_as_guest(
 ) -> io::Result<client::TlsStream<TcpStream>> {
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(io::Error::other)?.dangerous();
-    let pinned = verify::servers_by(move |shown| {
-        Peers {
+    let pinned = verify::servers_by(move |presented| {
+        let node_verifier = NodeVerifier {
             cluster: None,
-            authority: verifier(shown.authority(sha256)?)?,
-        }
-        .check_server(shown)
+            authority: chain_verifier(presented.authority(sha256)?)?,
+        };
+        node_verifier.check_server(presented)
     });
     let client = client
         .with_custom_certificate_verifier(pinned)
         .with_no_client_auth();
+
     let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
-    connect(&TlsConnector::from(Arc::new(ready(client))), name, tcp).await
+    connect(
+        &TlsConnector::from(Arc::new(configure_client(client))),
+        name,
+        tcp,
+    )
+    .await
 }
 
 /// The node that a failed dial reached instead, according to its certificate. It has not proved
 /// that it has the key.
 pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
-    match inner(error) {
+    match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
             other.downcast_ref::<OtherNode>().map(|other| other.0)
         }
@@ -169,7 +184,7 @@ pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
     session
         .peer_certificates()
         .and_then(<[_]>::first)
-        .and_then(named)
+        .and_then(node_identity)
         .map(|(_, node)| node)
 }
 
@@ -183,14 +198,19 @@ struct OtherAuthority;
 
 /// Whether a failed dial reached a machine that names this cluster, but has another authority.
 pub(super) fn has_other_authority(error: &io::Error) -> bool {
-    matches!(inner(error), Some(Error::InvalidCertificate(CertificateError::Other(OtherError(it)))) if it.is::<OtherAuthority>())
+    match tls_error(error) {
+        Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
+            other.is::<OtherAuthority>()
+        }
+        _ => false,
+    }
 }
 
 pub(super) fn is_bad_certificate(error: &io::Error) -> bool {
-    matches!(inner(error), Some(Error::InvalidCertificate(_)))
+    matches!(tls_error(error), Some(Error::InvalidCertificate(_)))
 }
 
-fn inner(error: &io::Error) -> Option<&Error> {
+fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref())
 }
 
@@ -215,7 +235,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn ready(mut client: ClientConfig) -> ClientConfig {
+fn configure_client(mut client: ClientConfig) -> ClientConfig {
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
     // Do not reveal to the network which node is dialled.
@@ -228,21 +248,22 @@ fn certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
         .map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
-/// All certificates but the first.
-fn following(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+/// Parses all certificates but the first.
+fn remaining_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let all = CertificateDer::pem_slice_iter(pem.as_bytes())
         .skip(1)
         .collect::<Result<_, _>>();
     all.map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
-fn named(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
+/// The cluster and the node that a certificate names.
+fn node_identity(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
     certificate::read(der).and_then(|facts| certificate::peer(&facts))
 }
 
-/// Checks chain, validity period and usage. Peer certificates are client certificates, on both
-/// sides of a connection.
-fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+/// Builds a verifier of chain, validity period and usage. Peer certificates are client certificates
+/// on both sides of a connection.
+fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder
         .allow_unauthenticated()
@@ -253,12 +274,12 @@ fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> 
 /// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is
 /// `None`.
 #[derive(Debug)]
-struct Peers {
+struct NodeVerifier {
     cluster: Option<ClusterId>,
     authority: Arc<dyn ClientCertVerifier>,
 }
 
-impl Peers {
+impl NodeVerifier {
     fn check(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -267,27 +288,40 @@ impl Peers {
     ) -> Result<(ClusterId, NodeId), Error> {
         self.authority
             .verify_client_cert(end_entity, intermediates, now)?;
-        let who =
-            named(end_entity).filter(|(cluster, _)| self.cluster.is_none_or(|own| own == *cluster));
-        who.ok_or(Error::InvalidCertificate(
-            CertificateError::ApplicationVerificationFailure,
-        ))
+
+        match node_identity(end_entity) {
+            Some((cluster, node)) if self.cluster.is_none_or(|own| own == cluster) => {
+                Ok((cluster, node))
+            }
+            _ => Err(Error::InvalidCertificate(
+                CertificateError::ApplicationVerificationFailure,
+            )),
+        }
     }
 
-    fn check_server(&self, shown: &Shown<'_>) -> Result<ServerCertVerified, Error> {
+    fn check_server(&self, presented: &ServerChain<'_>) -> Result<ServerCertVerified, Error> {
         let (cluster, node) = self
-            .check(shown.certificate, shown.intermediates, shown.now)
+            .check(
+                presented.certificate,
+                presented.intermediates,
+                presented.now,
+            )
             .map_err(|error| {
-                let names_ours = named(shown.certificate)
+                let names_this_cluster = node_identity(presented.certificate)
                     .is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
-                let is_replaced = names_ours && error == CertificateError::UnknownIssuer.into();
+                let is_replaced =
+                    names_this_cluster && error == CertificateError::UnknownIssuer.into();
                 if is_replaced {
                     CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into()
                 } else {
                     error
                 }
             })?;
-        if self.cluster.is_some() && shown.name.to_str() != certificate::peer_name(cluster, node) {
+
+        // A guest accepts any node, but a member must reach the one that it dialled.
+        if self.cluster.is_some()
+            && presented.name.to_str() != certificate::peer_name(cluster, node)
+        {
             let other = OtherError(Arc::new(OtherNode(node)));
             return Err(Error::InvalidCertificate(CertificateError::Other(other)));
         }
@@ -295,7 +329,7 @@ impl Peers {
     }
 }
 
-impl ClientCertVerifier for Peers {
+impl ClientCertVerifier for NodeVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

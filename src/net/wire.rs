@@ -5,7 +5,7 @@
 //!  0  u32  length of all that follows          all numbers little-endian
 //!  4  u8   version of this layout
 //!  5  u8   kind
-//!  6  u64  number of the question               kinds Question, Answer and Unanswered only
+//!  6  u64  request id                          kinds Request, Response and NoResponse only
 //!  …  u32  CRC32C of everything before and behind it
 //!  …       body
 //! ```
@@ -14,7 +14,7 @@
 //! the kind Part.
 //!
 //! The checksum detects corruption before encryption, which TLS cannot. This layout never changes
-//! for Hello and Refusal, so any two releases can tell each other why they are incompatible.
+//! for Hello and Refusal, so any two releases can report to each other why they are incompatible.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
@@ -25,11 +25,12 @@ pub mod hello;
 #[cfg(test)]
 mod tests;
 
+/// The version of the frame layout.
 pub const LAYOUT: u8 = 1;
 const LENGTH_BYTES: usize = 4;
-/// Length, version, kind and checksum.
+/// The size of a head without a request id: length, version, kind and checksum.
 const SHORT_HEAD: usize = 10;
-/// The short head plus the request id.
+/// The size of a head with a request id.
 const LONG_HEAD: usize = 18;
 /// The longest body that fits in one frame of any kind.
 pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEAD;
@@ -60,17 +61,17 @@ impl Lane {
 pub enum Kind {
     /// The first frame from either side.
     Hello,
-    /// Replaces the answering Hello and ends the connection.
+    /// The listener sends this instead of its Hello, and ends the connection.
     Refusal,
     Message,
     /// A request. Its response carries the same id.
-    Question,
-    Answer,
-    /// The request with this id gets no response. The body is a [`Silence`].
-    Unanswered,
+    Request,
+    Response,
+    /// The request with this id gets no response. The body is a [`NoResponseReason`].
+    NoResponse,
     Ping,
     Pong,
-    /// A leading piece of the message, question or answer that follows.
+    /// A leading piece of the message, request or response that follows.
     Part,
 }
 
@@ -79,9 +80,9 @@ impl Kind {
         Self::Hello,
         Self::Refusal,
         Self::Message,
-        Self::Question,
-        Self::Answer,
-        Self::Unanswered,
+        Self::Request,
+        Self::Response,
+        Self::NoResponse,
         Self::Ping,
         Self::Pong,
         Self::Part,
@@ -92,9 +93,9 @@ impl Kind {
             Self::Hello => 1,
             Self::Refusal => 2,
             Self::Message => 3,
-            Self::Question => 4,
-            Self::Answer => 5,
-            Self::Unanswered => 6,
+            Self::Request => 4,
+            Self::Response => 5,
+            Self::NoResponse => 6,
             Self::Ping => 7,
             Self::Pong => 8,
             Self::Part => 9,
@@ -105,35 +106,31 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.code() == code)
     }
 
-    fn is_numbered(self) -> bool {
-        matches!(self, Self::Question | Self::Answer | Self::Unanswered)
+    fn has_id(self) -> bool {
+        matches!(self, Self::Request | Self::Response | Self::NoResponse)
     }
 
-    /// Whether it may span several frames.
+    /// Whether a body of this kind may span several frames.
     fn may_be_long(self) -> bool {
-        matches!(self, Self::Message | Self::Question | Self::Answer)
+        matches!(self, Self::Message | Self::Request | Self::Response)
     }
 
-    /// Bytes before the body.
-    fn head(self) -> usize {
-        if self.is_numbered() {
-            LONG_HEAD
-        } else {
-            SHORT_HEAD
-        }
+    /// The number of bytes before the body.
+    fn head_len(self) -> usize {
+        if self.has_id() { LONG_HEAD } else { SHORT_HEAD }
     }
 }
 
 /// Why a request gets no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Silence {
+pub enum NoResponseReason {
     /// Too many requests are running. Nothing was done.
     Busy,
     /// The handler failed. The outcome is unknown.
     Failed,
 }
 
-impl Silence {
+impl NoResponseReason {
     pub fn encode(self) -> [u8; 1] {
         match self {
             Self::Busy => [1],
@@ -160,12 +157,13 @@ pub struct Frame {
     pub body: Vec<u8>,
 }
 
-/// Any of these ends the connection, because the start of the next frame is unknown.
+/// A violation of the framing. It ends the connection, because the start of the next frame is
+/// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("an empty frame")]
     Empty,
-    /// Longer than the connection's current limit.
+    /// The frame is longer than the connection's current limit.
     #[error("a frame of {length} bytes where {max} are the most")]
     TooLong { length: u32, max: usize },
     #[error("a frame that ends within its head")]
@@ -186,32 +184,35 @@ pub enum FrameError {
 }
 
 /// One frame: `head[..head_len]`, then the body.
-struct Piece<'a> {
+struct EncodedFrame<'a> {
     head: [u8; LONG_HEAD],
     head_len: usize,
     body: &'a [u8],
 }
 
-impl<'a> Piece<'a> {
-    /// `None` where the body is longer than [`BODY_BYTES_MAX`].
+impl<'a> EncodedFrame<'a> {
+    /// Builds the head. `None` if the body is longer than [`BODY_BYTES_MAX`].
     fn new(kind: Kind, id: u64, body: &'a [u8]) -> Option<Self> {
-        let head_len = kind.head();
+        let head_len = kind.head_len();
         if body.len() > BODY_BYTES_MAX {
             return None;
         }
+
         let length = u32::try_from(head_len - LENGTH_BYTES + body.len()).ok()?;
         let mut head = [0; LONG_HEAD];
         let (before, checksum) = head.get_mut(..head_len)?.split_last_chunk_mut::<4>()?;
-        let numbers = length
+
+        // A short head has no room for the id, so `zip` ends before it.
+        let fields = length
             .to_le_bytes()
             .into_iter()
             .chain([LAYOUT, kind.code()])
             .chain(id.to_le_bytes());
-        before
-            .iter_mut()
-            .zip(numbers)
-            .for_each(|(to, from)| *to = from);
+        for (slot, byte) in before.iter_mut().zip(fields) {
+            *slot = byte;
+        }
         *checksum = checksum::crc32c(&[before, body]).to_le_bytes();
+
         Some(Self {
             head,
             head_len,
@@ -223,65 +224,67 @@ impl<'a> Piece<'a> {
         self.head_len + self.body.len()
     }
 
-    fn append(&self, to: &mut Vec<u8>) {
-        to.extend_from_slice(self.head.get(..self.head_len).unwrap_or_default());
-        to.extend_from_slice(self.body);
+    fn append(&self, buffer: &mut Vec<u8>) {
+        buffer.extend_from_slice(self.head.get(..self.head_len).unwrap_or_default());
+        buffer.extend_from_slice(self.body);
     }
 }
 
 /// A message split into frames, ready to be queued. The heads are built outside the queue's lock,
 /// and the body is copied once.
-pub struct Ready<'a> {
-    /// Empty unless the body is longer than one frame.
-    parts: Vec<Piece<'a>>,
-    last: Piece<'a>,
+pub struct EncodedMessage<'a> {
+    /// The leading frames. There are none unless the body is longer than one frame.
+    parts: Vec<EncodedFrame<'a>>,
+    last: EncodedFrame<'a>,
 }
 
-impl<'a> Ready<'a> {
-    /// `None` if the body is too long for this kind.
+impl<'a> EncodedMessage<'a> {
+    /// Splits `body` into frames. `None` if it is too long for this kind.
     pub fn new(kind: Kind, id: u64, mut body: &'a [u8]) -> Option<Self> {
-        let mut parts = Vec::new();
         if body.len() > PEER_MESSAGE_BYTES_MAX {
             return None;
         }
+
+        let mut parts = Vec::new();
         while body.len() > BODY_BYTES_MAX && kind.may_be_long() {
             let (part, rest) = body.split_at_checked(BODY_BYTES_MAX)?;
-            parts.push(Piece::new(Kind::Part, 0, part)?);
+            parts.push(EncodedFrame::new(Kind::Part, 0, part)?);
             body = rest;
         }
+
         Some(Self {
             parts,
-            last: Piece::new(kind, id, body)?,
+            last: EncodedFrame::new(kind, id, body)?,
         })
     }
 
-    /// Bytes of all of its frames.
+    /// The total size of the frames in bytes.
     pub fn len(&self) -> usize {
-        self.parts.iter().map(Piece::len).sum::<usize>() + self.last.len()
+        self.parts.iter().map(EncodedFrame::len).sum::<usize>() + self.last.len()
     }
 
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Whether it spans several frames.
+    /// Whether the message spans several frames.
     pub fn is_long(&self) -> bool {
         !self.parts.is_empty()
     }
 
-    pub fn append(&self, to: &mut Vec<u8>) {
-        self.parts
-            .iter()
-            .chain([&self.last])
-            .for_each(|piece| piece.append(to));
+    pub fn append(&self, buffer: &mut Vec<u8>) {
+        for part in &self.parts {
+            part.append(buffer);
+        }
+        self.last.append(buffer);
     }
 }
 
-/// `None` if the body is too long.
+/// Encodes one message into a new buffer. `None` if the body is too long.
 pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
-    let ready = Ready::new(kind, id, body)?;
-    let mut bytes = Vec::with_capacity(ready.len());
-    ready.append(&mut bytes);
+    let message = EncodedMessage::new(kind, id, body)?;
+    let mut bytes = Vec::with_capacity(message.len());
+    message.append(&mut bytes);
     Some(bytes)
 }
 

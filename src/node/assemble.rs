@@ -26,7 +26,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_cluster::durability::{Durability, Opened};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
-use ringfort_cluster::last_words::Ends;
+use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_cluster::repair::rebuild::Rebuilder;
 use ringfort_cluster::repair::{FindUnsent, Repair};
@@ -104,8 +104,8 @@ use ringfort_transfer::import::Imports;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What was opened in the data directory.
-pub(crate) struct Stored {
+/// The state that [`open`](crate::open::open) has loaded from the data directory.
+pub(crate) struct OpenedStorage {
     pub(crate) store: DiskStore,
     pub(crate) group: Group,
     pub(crate) marks: MarksFile,
@@ -115,6 +115,7 @@ pub(crate) struct Stored {
     pub(crate) context_secret: Redacted<HmacKey>,
 }
 
+/// Builds all subsystems, each after those that it depends on.
 #[expect(
     clippy::too_many_lines,
     reason = "a list: one statement for each subsystem, one line for each field"
@@ -123,9 +124,9 @@ pub(crate) fn assemble(
     options: NodeOptions,
     identity: Identity,
     authority: Authority,
-    stored: Stored,
+    storage: OpenedStorage,
 ) -> Result<Node, NodeOpenError> {
-    let Stored {
+    let OpenedStorage {
         store,
         group,
         marks,
@@ -133,11 +134,12 @@ pub(crate) fn assemble(
         opened,
         clock,
         context_secret,
-    } = stored;
-    let no_entropy = |source| NodeOpenError::Io {
+    } = storage;
+    let rng_error = |source| NodeOpenError::Io {
         doing: "asking for randomness",
         source,
     };
+
     let who = Who {
         cluster: identity.cluster,
         node: identity.node,
@@ -160,8 +162,9 @@ pub(crate) fn assemble(
         memory,
         peer_status,
     )
-    .map_err(no_entropy)?;
+    .map_err(rng_error)?;
     let cluster = Arc::new(cluster);
+
     let permits = Arc::new(Permits::new(ConnectionLimits::of_machine(Some(
         &options.config,
     ))));
@@ -171,6 +174,7 @@ pub(crate) fn assemble(
         control.clone(),
         cluster.clone(),
     ));
+
     let runtime = &Runtime {
         addresses: Arc::new(Addresses::new(configuration.clone())),
         authority: Arc::new(CurrentAuthority::new(authority)),
@@ -188,16 +192,18 @@ pub(crate) fn assemble(
         closing: Stopping::default(),
     };
 
-    let keys = Keys::new(runtime, context_secret).map_err(no_entropy)?;
+    let keys = Keys::new(runtime, context_secret).map_err(rng_error)?;
     let replica = Arc::new(Replica::new(runtime, keys.clone()));
 
     let imports = Imports::new(runtime, keys.clone());
     let sources = Arc::new(Sources::new(runtime, imports.clone()));
+
     let files = Arc::new(Files::new(runtime, keys.clone()));
     let packages = Arc::new(PackageStore::new(runtime, files.clone()));
     let app_servers = Arc::new(Servers::new(runtime));
     let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
     let web = Arc::new(Web::new(runtime, app.clone()));
+
     let tasks = Arc::new(TaskService::open(
         runtime,
         keys.clone(),
@@ -207,6 +213,7 @@ pub(crate) fn assemble(
     let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
     let watches = Arc::new(Watches::new(runtime, keys.clone()));
     let sinks = Arc::new(SinkService::new(runtime, keys.clone(), app.clone()));
+
     let backups = Arc::new(Backups::new(
         runtime,
         keys.clone(),
@@ -217,6 +224,7 @@ pub(crate) fn assemble(
         packages,
     ));
     let s3_backups = Arc::new(S3Backups::new(backups.clone()));
+
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
     let last_seen = Arc::new(LastSeen::new(
         runtime,
@@ -229,6 +237,7 @@ pub(crate) fn assemble(
         files.clone(),
         last_seen.clone(),
     ));
+
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
     let queues = Arc::new(Queues::new(
@@ -255,6 +264,7 @@ pub(crate) fn assemble(
         })?;
     let durability = Arc::new(durability);
     let black_box = Arc::new(BlackBox::new(runtime));
+
     let handoff = Arc::new(Handoff::new(
         runtime,
         keys.clone(),
@@ -265,16 +275,16 @@ pub(crate) fn assemble(
         runtime,
         keys.clone(),
         handoff.clone(),
-        unsent_of(site.clone()),
+        unsent_finder(site.clone()),
     ));
-    let ends = Arc::new(Ends::new(runtime));
+    let ends = Arc::new(PeerExits::new(runtime));
     let membership = Arc::new(Membership::new(runtime, durability.clone(), ends.clone()));
     let ring = Arc::new(Ring::new(
         runtime,
         keys.clone(),
         replica.clone(),
         handoff.clone(),
-        last_logged_in(black_box.clone()),
+        last_logged_finder(black_box.clone()),
     ));
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
@@ -284,6 +294,7 @@ pub(crate) fn assemble(
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
+
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
     let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
@@ -332,6 +343,7 @@ pub(crate) fn assemble(
     let crash_reports = Arc::new(CrashReports::new(runtime, ends.clone(), timeline.clone()));
     let sampler = Arc::new(Sampler::new(runtime, handoff.clone(), repair.clone()));
     let clients = Arc::new(ClientCounter::default());
+
     let alarms = Arc::new(Alarms::new(
         runtime,
         subsystems.clone(),
@@ -363,6 +375,7 @@ pub(crate) fn assemble(
         timeline.clone(),
         sampler.clone(),
     ));
+
     let status = Arc::new(StatusReporter::new(
         runtime,
         subsystems.clone(),
@@ -412,6 +425,7 @@ pub(crate) fn assemble(
         bundles.clone(),
         objects.clone(),
     ));
+
     let deployments = Arc::new(Deployments::new(
         runtime,
         app.clone(),
@@ -429,6 +443,7 @@ pub(crate) fn assemble(
         deployments.clone(),
     ));
 
+    // Subsystems on which no other one depends are built in place.
     Ok(Node(Arc::new(Parts {
         store: runtime.store.clone(),
         clock: runtime.clock.clone(),
@@ -547,11 +562,13 @@ pub(crate) fn assemble(
     })))
 }
 
-fn unsent_of(site: Arc<SiteService>) -> FindUnsent {
+/// Lets `Repair` query the link to the second site, although its crate cannot depend on `features`.
+fn unsent_finder(site: Arc<SiteService>) -> FindUnsent {
     Box::new(move |partition| site.unsent(partition))
 }
 
-fn last_logged_in(black_box: Arc<BlackBox>) -> FindLastLogged {
+/// Lets `Ring` query the black box, although its crate cannot depend on `diagnostics`.
+fn last_logged_finder(black_box: Arc<BlackBox>) -> FindLastLogged {
     Box::new(move |node| {
         let black_box = black_box.clone();
         Box::pin(async move { black_box.last_logged(node).await })

@@ -1,4 +1,5 @@
-//! The background tasks that run as long as the node does. Each is restarted after a panic.
+//! Starts the node's background tasks. Those that run as long as the node does are restarted after
+//! a panic.
 
 use crate::Node;
 use ringfort_admin::access::Access;
@@ -39,73 +40,84 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::worker;
 
-/// The tasks without which this node neither follows the control group nor votes in it.
+/// Starts the tasks without which this node neither follows the control group nor votes in it.
 pub fn keep_membership(node: &Node) {
-    kept("views", &node.control, Control::follow_views);
-    kept("durability", &node.durability, Durability::run);
+    spawn_restarting("views", &node.control, Control::follow_views);
+    spawn_restarting("durability", &node.durability, Durability::run);
 }
 
-/// All other tasks.
+/// Starts all tasks that [`keep_membership`] does not start.
 pub fn keep_services(node: &Node) {
-    kept("history", &node.sampler, Sampler::run);
-    kept("outcomes", &node.trends, Trends::run);
-    kept("device contacts", &node.fleets.last_seen, LastSeen::run);
-    kept("figures", &node.black_box, BlackBox::run_figures);
-    kept("health", &node.disk_monitor, DiskMonitor::run);
-    kept("sign-ins", &node.access, Access::run);
-    kept("single sign-on", &node.sign_on, SignOn::run);
-    kept("ring", &node.handoff, Handoff::run);
-    kept("settings", &node.configuration, Configuration::run);
-    kept("availability", &node.availability, Availability::run);
-    kept(
+    spawn_restarting("history", &node.sampler, Sampler::run);
+    spawn_restarting("outcomes", &node.trends, Trends::run);
+    spawn_restarting("device contacts", &node.fleets.last_seen, LastSeen::run);
+    spawn_restarting("figures", &node.black_box, BlackBox::run_figures);
+    spawn_restarting("health", &node.disk_monitor, DiskMonitor::run);
+
+    spawn_restarting("sign-ins", &node.access, Access::run);
+    spawn_restarting("single sign-on", &node.sign_on, SignOn::run);
+
+    spawn_restarting("ring", &node.handoff, Handoff::run);
+    spawn_restarting("settings", &node.configuration, Configuration::run);
+    spawn_restarting("availability", &node.availability, Availability::run);
+    spawn_restarting(
         "removed buckets",
         &node.handoff,
         Handoff::run_bucket_removals,
     );
-    kept("scrub", &node.repair.scrubber, Scrubber::run);
-    kept("lost keys", &node.handoff, Handoff::run_gap_refills);
-    kept("missing files", &node.rebuilder, Rebuilder::run);
-    kept("repair", &node.repair, Repair::run);
-    kept("events", &node.event_watcher, EventWatcher::run);
+    spawn_restarting("scrub", &node.repair.scrubber, Scrubber::run);
+    spawn_restarting("lost keys", &node.handoff, Handoff::run_gap_refills);
+    spawn_restarting("missing files", &node.rebuilder, Rebuilder::run);
+    spawn_restarting("repair", &node.repair, Repair::run);
+    spawn_restarting("events", &node.event_watcher, EventWatcher::run);
     worker::spawn(
         "following a recovery",
         node.restarts.clone().follow_recovery(),
     );
-    kept("tombstones", &node.repair, Repair::run_purges);
+    spawn_restarting("tombstones", &node.repair, Repair::run_purges);
+
     let stopping = node.stopping.clone();
-    kept("clock", &node.clock, move |clock| {
+    spawn_restarting("clock", &node.clock, move |clock| {
         clock.run(stopping.clone())
     });
     worker::spawn(
         "trusted time",
         node.clock.clone().adopt_trusted_time(node.cluster.clone()),
     );
-    kept("backups", &node.backups, Backups::run);
-    kept("backups to S3", &node.s3_backups, S3Backups::run);
-    kept("black box", &node.black_box, BlackBox::run);
-    kept("operators", &node.identity_files, IdentityFiles::run);
-    kept("trust", &node.trust, TrustService::run);
-    kept("updates", &node.updates, Updates::run);
+
+    spawn_restarting("backups", &node.backups, Backups::run);
+    spawn_restarting("backups to S3", &node.s3_backups, S3Backups::run);
+    spawn_restarting("black box", &node.black_box, BlackBox::run);
+
+    spawn_restarting("operators", &node.identity_files, IdentityFiles::run);
+    spawn_restarting("trust", &node.trust, TrustService::run);
+    spawn_restarting("updates", &node.updates, Updates::run);
     worker::spawn(
         "installed program",
         node.updates.clone().run_program_update(),
     );
-    kept("tasks", &node.tasks, TaskService::run);
-    kept("documents", &node.documents, DocumentService::run);
-    kept("indexes", &node.indexes, Indexes::run);
-    kept("files", &node.files, Files::run_sweeper);
-    kept("chunks", &node.files, Files::run_collector);
-    kept("app", &node.app, Host::run);
-    kept("timers", &node.objects, Objects::run);
-    kept("queues", &node.queues, Queues::run);
-    kept("app workers", &node.app_workers, Workers::run);
-    kept(
+
+    spawn_restarting("tasks", &node.tasks, TaskService::run);
+    spawn_restarting("documents", &node.documents, DocumentService::run);
+    spawn_restarting("indexes", &node.indexes, Indexes::run);
+    spawn_restarting("files", &node.files, Files::run_sweeper);
+    spawn_restarting("chunks", &node.files, Files::run_collector);
+
+    spawn_restarting("app", &node.app, Host::run);
+    spawn_restarting("timers", &node.objects, Objects::run);
+    spawn_restarting("queues", &node.queues, Queues::run);
+    spawn_restarting("app workers", &node.app_workers, Workers::run);
+    spawn_restarting(
         "app failures",
         &(node.app.clone(), node.crash_reports.clone()),
         |(app, reports)| async move {
             while let Some((failure, stack)) = app.next_failure().await {
-                let stack = stack.map(|it| {
-                    StackCopy::new(it.snapshot.registers, it.snapshot.start, it.memory.into())
+                let stack = stack.map(|stack| {
+                    StackCopy::new(
+                        stack.snapshot.registers,
+                        stack.snapshot.start,
+                        stack.memory.into(),
+                    )
                 });
                 reports
                     .report_app(
@@ -120,20 +132,23 @@ pub fn keep_services(node: &Node) {
             }
         },
     );
-    kept("presence", &node.presence, Presence::run);
-    kept("sinks", &node.sinks, SinkService::run);
-    kept("site", &node.site, SiteService::run);
-    kept("mail", &node.mailer, Mailer::run);
-    kept("check-ins", &node.hub, Hub::run);
-    kept("snmp", &node.snmp, SnmpAgent::run);
-    kept(
+
+    spawn_restarting("presence", &node.presence, Presence::run);
+    spawn_restarting("sinks", &node.sinks, SinkService::run);
+    spawn_restarting("site", &node.site, SiteService::run);
+
+    spawn_restarting("mail", &node.mailer, Mailer::run);
+    spawn_restarting("check-ins", &node.hub, Hub::run);
+    spawn_restarting("snmp", &node.snmp, SnmpAgent::run);
+    spawn_restarting(
         "syslog",
         &(node.syslog.clone(), node.alarms.clone()),
         |(syslog, alarms)| syslog.run(alarms),
     );
 }
 
-fn kept<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)
+/// Runs `run` as a named task, and calls it again with a clone of the subsystem after a panic.
+fn spawn_restarting<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)
 where
     S: Clone + Send + 'static,
     F: Future<Output = ()> + Send + 'static,

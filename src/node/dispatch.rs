@@ -15,6 +15,7 @@ use ringfort_runtime::cluster::questions::answer;
 
 pub(crate) mod inbox;
 
+/// Whether a request is valid even if its frame names no single partition.
 fn spans_partitions(request: &Request) -> bool {
     matches!(
         request,
@@ -33,8 +34,8 @@ fn spans_partitions(request: &Request) -> bool {
     )
 }
 
-/// Whether a node answers this request even when it is not serving.
-fn is_about_no_data(request: &Request) -> bool {
+/// Whether a node handles this request even when it is not serving.
+fn is_served_in_any_state(request: &Request) -> bool {
     matches!(
         request,
         Request::Remember
@@ -46,7 +47,8 @@ fn is_about_no_data(request: &Request) -> bool {
     )
 }
 
-/// Handoff decides itself whether a node that is not serving answers these.
+/// Whether a request copies data for a handoff. `Handoff` decides itself whether a node that is not
+/// serving responds to it.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
@@ -54,8 +56,10 @@ fn is_for_handoff(request: &Request) -> bool {
     )
 }
 
-fn deadline(question: &RequestFrame) -> SteadyTime {
-    SteadyTime::now() + Duration::from_millis(question.left_ms).min(OPERATION_BUDGET)
+/// When this node stops waiting on behalf of a request: after the time that the sender has left,
+/// but at most [`OPERATION_BUDGET`].
+fn request_deadline(frame: &RequestFrame) -> SteadyTime {
+    SteadyTime::now() + Duration::from_millis(frame.left_ms).min(OPERATION_BUDGET)
 }
 
 /// The response of a node that cannot handle a request now.
@@ -70,9 +74,10 @@ fn refusal(request: &Request) -> Response {
 /// no effect.
 fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
     let request = RequestFrame::decode(HistoryMark::split(bytes).1);
-    let response = request.map_or(Response::Refused(Why::NotYet), |frame| {
-        refusal(&frame.request)
-    });
+    let response = match request {
+        Ok(frame) => refusal(&frame.request),
+        Err(_) => Response::Refused(Why::NotYet),
+    };
 
     let steady_ms = SteadyTime::now().as_millis();
     ResponseFrame {
@@ -88,29 +93,31 @@ fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl Node {
-    /// Answers a request of another node.
-    pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    /// Handles a request of another node, and returns the encoded response.
+    pub async fn handle_request(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let (mark, bytes) = HistoryMark::split(bytes);
         let (partition, floor, response) = match RequestFrame::decode(bytes) {
-            Ok(question)
+            Ok(frame)
                 if self.cluster.is_unsupported(from)
-                    || !self.shares_history(mark, &question).await =>
+                    || !self.shares_history(mark, &frame).await =>
             {
-                (None, 0, refusal(&question.request))
+                (None, 0, refusal(&frame.request))
             }
-            Ok(question) => {
-                self.cluster.hear_stamp(question.stamp);
-                // Take the floor before anything is read, so that the answer's data is at least as
-                // new.
-                let partition = question.partition();
-                let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
-                (partition, floor, self.respond(from, question).await)
+            Ok(frame) => {
+                self.cluster.hear_stamp(frame.stamp);
+
+                // Take the purge floor before anything is read, so that the response's data is at
+                // least as new as the floor.
+                let partition = frame.partition();
+                let floor = partition.map_or(0, |partition| self.floor_for(partition, &frame));
+                (partition, floor, self.dispatch(from, frame).await)
             }
             Err(error) => {
                 tracing::debug!(%from, %error, "a question of another node is not understood");
                 (None, 0, Response::Refused(Why::NotYet))
             }
         };
+
         let view = self.control.view().index;
         let steady_ms = SteadyTime::now().as_millis();
         let durable_positions = self.durability.durable_positions();
@@ -127,42 +134,49 @@ impl Node {
         .encode()
     }
 
-    /// Whether the ids in a request mean the same here. For data, this node first waits until it
-    /// can tell.
-    async fn shares_history(&self, mark: Option<HistoryMark>, question: &RequestFrame) -> bool {
-        let has_ids = !matches!(question.request, Request::Remember | Request::Diagnosis(_));
-        let Some(mark) = mark.filter(|_| has_ids) else {
-            return true;
+    /// Whether the ids in a request mean the same on this node as on the sender. For a request
+    /// about data, this node first waits until it has applied enough of the control log to compare
+    /// the histories, and returns false if it cannot.
+    async fn shares_history(&self, mark: Option<HistoryMark>, frame: &RequestFrame) -> bool {
+        let has_ids = !matches!(frame.request, Request::Remember | Request::Diagnosis(_));
+        let mark = match mark {
+            Some(mark) if has_ids => mark,
+            _ => return true,
         };
 
         let mut view = self.control.view();
-        if view.index < mark.next && !is_about_no_data(&question.request) {
-            let until = deadline(question);
+        if view.index < mark.next && !is_served_in_any_state(&frame.request) {
+            let deadline = request_deadline(frame);
             if !self.cluster.is_serving()
-                || !Box::pin(self.control.wait_for_index(mark.next, until)).await
+                || !Box::pin(self.control.wait_for_index(mark.next, deadline)).await
             {
                 return false;
             }
             view = self.control.view();
         }
+
         !mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// This node's floor. A request for objects first raises it, because the requester would not
-    /// store objects that were read below its own floor.
-    fn floor_for(&self, partition: PartitionId, question: &RequestFrame) -> u64 {
+    /// Returns this node's purge floor for a partition. A request for objects first raises it,
+    /// because the sender would not store objects that were read below its own floor.
+    fn floor_for(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
-            question.request,
+            frame.request,
             Request::These { .. } | Request::PageOfObjects { .. }
         ) {
-            self.store.raise_floor(partition, question.floor);
+            self.store.raise_floor(partition, frame.floor);
         }
         self.store.floor(partition)
     }
 
-    async fn respond_in_any_state(&self, from: NodeId, request: Request) -> Response {
+    /// Handles the requests that [`is_served_in_any_state`] accepts. The last branch is for
+    /// `Request::Remember`.
+    async fn dispatch_in_any_state(&self, from: NodeId, request: Request) -> Response {
         if let Request::Diagnosis(request) = request {
-            Response::Diagnosis(Box::new(self.diagnose(from, *request).await))
+            Response::Diagnosis(Box::new(
+                self.handle_diagnosis_request(from, *request).await,
+            ))
         } else if let Request::Task(request) = request {
             Response::Task(Box::new(self.tasks.answer(*request).await))
         } else if let Request::Sink(request) = request {
@@ -177,48 +191,52 @@ impl Node {
         }
     }
 
-    /// Rare requests are boxed: every read and write allocates and moves a future as large as the
-    /// largest branch.
+    /// Checks that this node can serve a request, and passes it to its subsystem.
+    ///
+    /// The futures of rare requests are boxed, because every read and write allocates and moves a
+    /// future as large as the largest branch.
     #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
-    async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
-        if is_about_no_data(&question.request) {
-            return Box::pin(self.respond_in_any_state(from, question.request)).await;
+    async fn dispatch(&self, from: NodeId, frame: RequestFrame) -> Response {
+        if is_served_in_any_state(&frame.request) {
+            return Box::pin(self.dispatch_in_any_state(from, frame.request)).await;
         }
-        let partition = question.partition();
-        if partition.is_none() && !spans_partitions(&question.request) {
+
+        let partition = frame.partition();
+        if partition.is_none() && !spans_partitions(&frame.request) {
             return Response::Refused(Why::NotYet);
         }
-        let until = deadline(&question);
-        let may_answer = self.cluster.is_serving()
-            || (is_for_handoff(&question.request) && question.view <= self.control.view().index);
+
+        let deadline = request_deadline(&frame);
+        let may_respond = self.cluster.is_serving()
+            || (is_for_handoff(&frame.request) && frame.view <= self.control.view().index);
         // A request from a newer view waits until this node has that view.
-        if !may_answer || !self.control.wait_for_index(question.view, until).await {
-            return refusal(&question.request);
+        if !may_respond || !self.control.wait_for_index(frame.view, deadline).await {
+            return refusal(&frame.request);
         }
+
         let view = self.control.view();
-        if partition.is_some_and(|partition| view.assignment(partition).is_over(question.epoch)) {
+        if partition.is_some_and(|partition| view.assignment(partition).is_over(frame.epoch)) {
             return Response::Refused(Why::Stale);
         }
-        match question.request {
+
+        match frame.request {
             Request::Merge { key, object, round } => {
                 let merges = vec![Merge {
                     key,
                     object,
-                    epoch: question.epoch,
-                    floor: question.floor,
+                    epoch: frame.epoch,
+                    floor: frame.floor,
                 }];
                 let merged = self
                     .replica
-                    .merge(&view, merges, question.steady_ms)
+                    .merge(&view, merges, frame.steady_ms)
                     .await
                     .pop();
                 merged.unwrap_or(Merged::Refused).response(round)
             }
-            Request::Index(request) => {
-                Box::pin(self.indexes.answer(question.epoch, *request)).await
-            }
+            Request::Index(request) => Box::pin(self.indexes.answer(frame.epoch, *request)).await,
             Request::Merges(merges) => {
-                Response::Merged(self.replica.merge(&view, merges, question.steady_ms).await)
+                Response::Merged(self.replica.merge(&view, merges, frame.steady_ms).await)
             }
             Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => {
                 match never {}
@@ -228,13 +246,13 @@ impl Node {
                     .map(|(key, epoch)| self.replica.context(&view, key, *epoch))
                     .collect(),
             ),
-            Request::Object { key } => self
+            Request::Object { key } => match self.replica.object(&key) {
+                Ok(object) => Response::Object(object),
+                Err(reason) => Response::Refused(reason),
+            },
+            Request::Forward(forwarded) => self
                 .replica
-                .object(&key)
-                .map_or_else(Response::Refused, Response::Object),
-            Request::Forward(forwarded) => {
-                self.replica.take_forward(from, &view, *forwarded, until)
-            }
+                .handle_forwarded_write(from, &view, *forwarded, deadline),
             Request::PageOfObjects { partition, after } => {
                 Box::pin(
                     self.handoff
@@ -253,9 +271,7 @@ impl Node {
                 Box::pin(self.handoff.handle_objects_by_key(&view, partition, keys)).await
             }
             Request::Where { key } => self.replica.show(&view, &key),
-            Request::Rows(request) => {
-                Box::pin(self.keys.rows(&view, question.epoch, *request)).await
-            }
+            Request::Rows(request) => Box::pin(self.keys.rows(&view, frame.epoch, *request)).await,
             Request::Roots { partitions } => {
                 Box::pin(self.repair.handle_roots(&view, from, &partitions)).await
             }
@@ -269,7 +285,7 @@ impl Node {
                 Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await
             }
             Request::Changes { bucket, after } => {
-                Box::pin(self.keys.tell_changes(from, bucket, after)).await
+                Box::pin(self.keys.handle_changes_request(from, bucket, after)).await
             }
             Request::Call(revision, call) => {
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
@@ -278,18 +294,19 @@ impl Node {
                 call.once_scope = Some(scope);
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
             }
-            Request::Queue(id, asked) => Response::Queue(Box::new(
-                Box::pin(self.queues.handle_request(id, asked)).await,
+            Request::Queue(id, request) => Response::Queue(Box::new(
+                Box::pin(self.queues.handle_request(id, request)).await,
             )),
             Request::Snapshot(id, request) => {
                 Box::pin(self.keys.handle_snapshot_request(id, request)).await
             }
-            Request::Votes(asked) => {
-                Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await
+            Request::Votes(request) => {
+                Box::pin(self.keys.strong().answer(request, frame.steady_ms)).await
             }
             Request::HandOver { key, request } => {
                 Box::pin(self.keys.strong().take_over(&key, *request)).await
             }
+            // `dispatch_in_any_state` has handled these above.
             Request::Remember
             | Request::Diagnosis(_)
             | Request::Task(_)
@@ -300,42 +317,60 @@ impl Node {
                 partition,
                 floor,
                 tombstones,
-            } => Box::pin(self.repair.tell_agreed(&view, partition, floor, tombstones)).await,
+            } => {
+                Box::pin(
+                    self.repair
+                        .handle_purge_proposal(&view, partition, floor, tombstones),
+                )
+                .await
+            }
             Request::Purge {
                 partition,
                 floor,
                 tombstones,
-            } => Box::pin(self.repair.tell_removed(partition, floor, &tombstones)).await,
+            } => {
+                Box::pin(
+                    self.repair
+                        .handle_purge_commit(partition, floor, &tombstones),
+                )
+                .await
+            }
         }
     }
 
     /// Handles a one-way message of another node.
-    pub fn hear(&self, from: NodeId, bytes: &[u8]) {
+    pub fn handle_notice(&self, from: NodeId, bytes: &[u8]) {
         if self.cluster.is_unsupported(from) {
             return;
         }
 
         match Notice::decode(bytes) {
             Ok(Notice::Ended { job, ended }) => self.cluster.forward_ended(job, from, ended),
-            Ok(Notice::IAmHere { addresses }) => self.membership.hear_where(from, addresses),
+            Ok(Notice::IAmHere { addresses }) => {
+                self.membership.handle_address_notice(from, addresses)
+            }
             Ok(Notice::TheyAreHere { nodes }) => {
-                nodes
-                    .into_iter()
-                    .take(PEERS_MAX)
-                    .for_each(|(node, addresses)| self.membership.look_for(node, addresses));
+                for (node, addresses) in nodes.into_iter().take(PEERS_MAX) {
+                    self.membership.look_for(node, addresses);
+                }
             }
             Ok(Notice::Site(news)) => self.site.hear(*news),
-            Ok(Notice::YouHad(remembered)) => self.durability.hear_loss(from, remembered),
+            Ok(Notice::YouHad(remembered)) => self.durability.handle_loss_notice(from, remembered),
             Ok(Notice::EarlierStart(start)) => self.restarts.exceed_start(start),
-            Ok(Notice::LastWords { reason }) => self.ends.hear_last_words(from, reason),
+            Ok(Notice::LastWords { reason }) => self.ends.handle_last_words(from, reason),
             Err(error) => {
                 tracing::debug!(%from, %error, "a word of another node is not understood")
             }
         }
     }
 
-    /// Answers diagnostic requests in every state, because they are sent when something is wrong.
-    async fn diagnose(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
+    /// Handles a diagnostic request. A node does so in every state, because these requests are sent
+    /// when something is wrong.
+    async fn handle_diagnosis_request(
+        &self,
+        from: NodeId,
+        request: DiagnosisRequest,
+    ) -> DiagnosisResponse {
         match request {
             DiagnosisRequest::Crashes => self.crash_reports.find_crashes().await,
             DiagnosisRequest::Crash { id } => self.crash_reports.find_crash(&id).await,
@@ -376,12 +411,14 @@ impl Node {
                     .timeline_response(of, since_ms, until_ms)
                     .await
             }
-            DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(from, question)).await,
+            DiagnosisRequest::Ask(query) => {
+                Box::pin(self.handle_diagnostic_query(from, query)).await
+            }
         }
     }
 
-    async fn answer_question(&self, from: NodeId, question: Question) -> DiagnosisResponse {
-        match question {
+    async fn handle_diagnostic_query(&self, from: NodeId, query: Question) -> DiagnosisResponse {
+        match query {
             Question::Refusals => answer(&self.refusals.local_refusal_rows()),
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.local_status().await),
@@ -407,13 +444,12 @@ impl Node {
             Question::CheckIn => answer(&self.hub.ledger.last_check_in()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
-            Question::App(question) => self.app.handle_peer_request(question).await,
+            Question::App(request) => self.app.handle_peer_request(request).await,
             Question::Test(group) => answer(&self.trials.here(&group).await),
-            Question::Restart => self
-                .restarts
-                .restart_on_request()
-                .await
-                .map_or_else(DiagnosisResponse::Refused, |()| answer(&())),
+            Question::Restart => match self.restarts.restart_on_request().await {
+                Ok(()) => answer(&()),
+                Err(reason) => DiagnosisResponse::Refused(reason),
+            },
         }
     }
 }

@@ -26,7 +26,7 @@ use ringfort_backup::s3::S3Backups;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
-use ringfort_cluster::last_words::Ends;
+use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_cluster::repair::Repair;
 use ringfort_cluster::repair::rebuild::Rebuilder;
@@ -165,7 +165,7 @@ pub struct Parts {
     pub durability: Arc<Durability>,
     pub handoff: Arc<Handoff>,
     pub repair: Arc<Repair>,
-    pub ends: Arc<Ends>,
+    pub ends: Arc<PeerExits>,
     pub membership: Arc<Membership>,
     pub ring: Arc<Ring>,
     pub joins: Arc<Joins>,
@@ -212,8 +212,8 @@ pub struct Parts {
 }
 
 impl Node {
-    /// Flushes queued writes, checkpoints the index, and closes the store and then the control
-    /// group. Blocks. Call it when no request is left.
+    /// Flushes queued writes, checkpoints the index, and closes the store, the hints and then the
+    /// control group. This blocks the thread. Call it when no request is left.
     pub fn close(&self) {
         self.store.close();
         self.cluster.hints.close();

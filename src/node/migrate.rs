@@ -16,14 +16,16 @@ use ringfort_proto::migrate::raise::{self, Liveness, RaiseStep};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const TICK: Duration = Duration::from_millis(100);
-/// The others go on without a member that has been down, or up without announcing itself, for this
-/// long.
+/// The pause between two attempts to take the next step.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The other nodes continue without a member that has been down, or up without announcing itself,
+/// for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(15);
-/// How often the log says what this node waits for.
-const REMINDER_EVERY: Duration = Duration::from_secs(20);
+/// How often this node logs what it waits for.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
 const FIRST_REMINDER_AFTER: Duration = Duration::from_secs(5);
 
+/// A peer runs a release that is too old to share a cluster with this one.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "machine {name} runs release {release}, and {own} runs only beside {OLDEST_PEER} or newer; this machine does not \
@@ -35,22 +37,28 @@ pub struct OlderPeer {
     release: String,
 }
 
-/// Returns when the cluster has a format level at which this node serves. Needs the tasks of
-/// [`keep_membership`](crate::background::keep_membership), gossip and this node's announcement.
+/// Returns when the cluster has a format level at which this node serves. The caller must have
+/// started the tasks of [`keep_membership`](crate::background::keep_membership), gossip and this
+/// node's announcement.
 pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
-    // Whether each member is up, and since when.
-    let mut seen = BTreeMap::<NodeId, (bool, Instant)>::new();
+    // This map records whether each member is up, and since when.
+    let mut peer_states = BTreeMap::<NodeId, (bool, Instant)>::new();
     let mut remind_at = time::mono() + FIRST_REMINDER_AFTER;
 
     while migrate::is_pending(&node.control.state()) {
         refuse_older_peers(node)?;
+
         for peer in node.control.state().members.keys() {
             let is_up = node.cluster.is_up(*peer);
-            if seen.get(peer).is_none_or(|(was_up, _)| *was_up != is_up) {
-                seen.insert(*peer, (is_up, time::mono()));
+            if peer_states
+                .get(peer)
+                .is_none_or(|(was_up, _)| *was_up != is_up)
+            {
+                peer_states.insert(*peer, (is_up, time::mono()));
             }
         }
-        let liveness = |peer| match seen
+
+        let liveness = |peer| match peer_states
             .get(&peer)
             .filter(|(_, since)| since.elapsed() >= SETTLED_AFTER)
         {
@@ -68,18 +76,20 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
             // Otherwise `systemctl start` would block until the operator has started the next
             // machine.
             service::is_ready();
-            remind_at = time::mono() + REMINDER_EVERY;
+            remind_at = time::mono() + REMINDER_INTERVAL;
             tracing::warn!(
                 obstacle,
                 "this data is of an earlier release, and is not served yet"
             );
         }
-        tokio::time::sleep(TICK).await;
+
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Judges by a peer's own report, because the control state on this node may be outdated.
+/// Fails if a peer runs an unsupported release. The check uses the peer's own report, because the
+/// control state on this node may be outdated.
 fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     let state = node.control.state();
     for (peer, status) in node.cluster.peer_status().iter() {
@@ -95,7 +105,8 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     Ok(())
 }
 
-/// Returns what this node waits for.
+/// Takes the next step towards the new level. If the step is blocked, returns what this node waits
+/// for.
 async fn take_step(
     node: &Node,
     liveness: impl Fn(NodeId) -> Liveness,

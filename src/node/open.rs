@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Node;
-use crate::assemble::{Stored, assemble};
-use crate::dispatch::inbox::Post;
+use crate::assemble::{OpenedStorage, assemble};
+use crate::dispatch::inbox::NodeInbox;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
 use ringfort_base::id::{ClusterId, NodeId};
@@ -20,7 +20,7 @@ use ringfort_cluster::announce::{Declaration, Reached};
 use ringfort_cluster::durability::Opened;
 use ringfort_cluster::join;
 use ringfort_cluster::join::{Applicant, JoinError};
-use ringfort_cluster::peers::{Lanes, Way};
+use ringfort_cluster::peers::{GossipTransport, Lanes};
 use ringfort_config::Config;
 use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group;
@@ -62,19 +62,22 @@ mod unused;
 /// How long a start waits for a data directory that another process has locked. A killed process
 /// releases the lock only when its last disk write has ended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a start retries the lock during that time.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The settings with which [`open`] starts a node.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     pub data: PathBuf,
     /// The display name of a new node.
     pub name: String,
-    /// Free bytes below which writes are refused.
+    /// The node refuses writes when the disk has fewer free bytes than this.
     pub disk_reserve: u64,
-    /// Where to listen for other nodes. `None` for no listener.
+    /// The address on which the node listens for other nodes. With `None`, it does not listen.
     pub peer_listen: Option<SocketAddr>,
     /// Where other nodes reach this one, if that differs from `peer_listen`.
     pub advertise: Vec<String>,
-    /// `None` keeps the zone that the cluster has recorded.
+    /// The node's zone. `None` keeps the zone that the cluster has recorded.
     pub zone: Option<String>,
     /// The node's relative share of the data. `None` keeps the recorded weight.
     pub weight: Option<u32>,
@@ -83,10 +86,12 @@ pub struct NodeOptions {
     pub plans_wait: Option<bool>,
     /// The rest of the machine's own configuration.
     pub config: Config,
-    /// Used only if the node is not in that cluster yet.
+    /// The token of a cluster to join. If the node is in that cluster already, the token serves
+    /// only to detect a copied directory.
     pub join: Option<JoinToken>,
 }
 
+/// Why a node could not be opened. [`Self::exit`] maps each cause to an exit code.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeOpenError {
     #[error(transparent)]
@@ -99,6 +104,8 @@ pub enum NodeOpenError {
     Store(#[from] OpenError),
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// The join token is for another cluster, and this node must stay in its own. `holds` gives the
+    /// reason.
     #[error(
         "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
          {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
@@ -112,19 +119,20 @@ pub enum NodeOpenError {
         "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
          machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
     )]
-    Double { node: NodeId, at: String },
+    DuplicateNode { node: NodeId, at: String },
+    /// The directory was copied before the other nodes of its cluster joined.
     #[error(
         "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
     )]
-    Outgrown(NodeId),
-    /// The node has peers but no listener for them. `may_pass` says whether a later start may
-    /// succeed.
+    OutdatedCopy(NodeId),
+    /// The node has peers but no listener for them. `is_transient` is true if a later start may
+    /// succeed with the same configuration.
     #[error(
         "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
          address with --peer-listen"
     )]
-    Deaf { why: String, may_pass: bool },
+    NoPeerListener { why: String, is_transient: bool },
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
     PeerListen {
         address: SocketAddr,
@@ -145,18 +153,16 @@ pub enum NodeOpenError {
     },
 }
 
-const LOCK_POLL: Duration = Duration::from_millis(10);
-
 impl NodeOpenError {
-    /// Whether the directory is intact, but a copy of another machine's.
-    pub fn is_of_a_copy(&self) -> bool {
-        matches!(self, Self::Double { .. } | Self::Outgrown(_))
+    /// Whether the directory is intact, but is a copy of another machine's.
+    pub fn is_copied_directory(&self) -> bool {
+        matches!(self, Self::DuplicateNode { .. } | Self::OutdatedCopy(_))
     }
 
     /// The exit code, which says whether another start may help and, if not, what must be fixed.
     pub fn exit(&self) -> Exit {
         match self {
-            // `hold` has already waited, so another process is keeping the lock.
+            // `lock_data_dir` has already waited, so another process is keeping the lock.
             Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
             Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
             Self::DataDir(DataDirError::Io { source, .. })
@@ -175,15 +181,16 @@ impl NodeOpenError {
                 | OpenError::Foreign { .. }
                 | OpenError::Index(IndexError::Corrupt { .. }),
             )
-            | Self::Double { .. }
-            | Self::Outgrown(_) => Exit::BadData,
+            | Self::DuplicateNode { .. }
+            | Self::OutdatedCopy(_) => Exit::BadData,
             Self::OtherCluster { .. }
-            | Self::Deaf {
-                may_pass: false, ..
+            | Self::NoPeerListener {
+                is_transient: false,
+                ..
             }
             | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
             Self::Join(JoinError::Refused(_)) => Exit::Denied,
-            Self::Join(_) | Self::Deaf { .. } => Exit::Unavailable,
+            Self::Join(_) | Self::NoPeerListener { .. } => Exit::Unavailable,
             Self::DataDir(DataDirError::Io { .. })
             | Self::Identity(_)
             | Self::Control(_)
@@ -207,12 +214,12 @@ fn is_denied(error: &std::io::Error) -> bool {
 /// An open node and the lock on its directory.
 pub struct OpenNode {
     pub node: Node,
-    /// Held as long as the process lives.
+    /// The lock on the directory. The caller must keep it until the process exits.
     pub dir: DataDir,
     /// The connections to other nodes, for `Membership::run`.
-    pub way: Way,
+    pub way: GossipTransport,
     /// This node's addresses, zone and weight, for `Membership::announce`.
-    pub said: Declaration,
+    pub declaration: Declaration,
 }
 
 /// Opens or creates a node. Returns when every acknowledged write is readable.
@@ -220,48 +227,31 @@ pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
 ) -> Result<OpenNode, NodeOpenError> {
-    let dir = hold(&options.data).await?;
-    unused::finish(&dir)?;
+    let dir = lock_data_dir(&options.data).await?;
+    unused::finish_cluster_change(&dir)?;
+
     let identity_dir = dir.sub("identity");
-    let mut others = BTreeSet::new();
     // A copied directory would act under another machine's identity. So check before any peer
     // connection, and before `Stage::Holds` makes the supervisor treat the directory as this
-    // node's. It does not report such an exit to peers.
-    if let Ok(Some(known)) = identity::read(&identity_dir)
-        && known.born
-    {
-        check_owner(
-            &[dir.sub("journal"), dir.sub("control")],
-            known.cluster,
-            known.node,
-        )?;
-        others = copies::others_there(&known, &identity_dir, options.join.as_ref()).await?;
-    }
+    // node's. The supervisor does not report an earlier exit to peers.
+    let other_nodes = check_not_copied(&options, &dir, &identity_dir).await?;
     flight::note_stage(Stage::Holds);
-    let arrival = arrive(&options, &dir, &identity_dir).await?;
-    let Arrival {
+
+    let ResolvedIdentity {
         identity,
         neighbours,
         listener,
         reached,
         advertised,
-    } = arrival;
-    let work = OPERATIONS
-        .iter()
-        .map(|(_, name)| (*name).to_owned())
-        .collect();
-    flight::note_who(&WorkerIdentity {
-        node: identity.node.0,
-        name: identity.name.clone(),
-        work,
-    });
-    let said = said(&options, reached, advertised);
-    for path in identity::close_to_others(&identity_dir)? {
-        tracing::warn!(path = %path.display(), "other users could read this file; it is closed to them now (mode 0600)");
-    }
+    } = resolve_identity(&options, &dir, &identity_dir).await?;
+    record_worker_identity(&identity);
+    let declaration = declaration(&options, reached, advertised);
+
+    restrict_identity_files(&identity_dir)?;
     let authority = Authority::read(&identity_dir)?;
-    let io = |doing| move |source| NodeOpenError::Io { doing, source };
-    let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
+
+    let io_error = |doing| move |source| NodeOpenError::Io { doing, source };
+    let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
     let birth = recovery::Birth {
         cluster: identity.cluster,
         node: identity.node,
@@ -269,17 +259,19 @@ pub async fn open(
         tag,
     };
     control_files::prepare(&dir, &identity, birth)?;
-    let (memory, marks) = damaged_files::open_notes(&dir, &identity)?;
+    let (memory, marks) = damaged_files::open_memory_and_marks(&dir, &identity)?;
+
     let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
     let start = incarnation::next_start(&marks);
     if identity.born {
-        incarnation::note_start(&marks, start);
+        incarnation::record_start(&marks, start);
     }
     let incarnation = Incarnation {
         start,
-        draw: rng::nonzero_u64().map_err(io("asking for randomness"))?,
+        draw: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
-    let (way, post) = way(&identity_dir, &identity, listener, incarnation)?;
+
+    let (way, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(Lanes::new(way.peers.clone()));
     let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
     let opened = Opened {
@@ -288,15 +280,18 @@ pub async fn open(
         control: report.last,
         others_vote: hold_vote_guard(&group, &identity, &memory),
     };
-    refuse_to_be_deaf(&options, &way, &group.state())?;
-    copies::refuse_to_be_outgrown(identity.node, &others, &group.state())?;
-    post.group_is(group.clone());
+
+    require_peer_listener(&options, &way, &group.state())?;
+    copies::refuse_outdated_copy(identity.node, &other_nodes, &group.state())?;
+
+    inbox.set_group(group.clone());
     if let Some(peers) = &way.peers {
-        know(peers, neighbours, &group.state());
+        register_peers(peers, neighbours, &group.state());
         drill::begin(peers, identity.node);
     }
     drill::kept::begin();
-    tell("control", &report);
+    log_replay("control", &report);
+
     let owner = Owner {
         cluster: identity.cluster,
         node: identity.node,
@@ -307,46 +302,93 @@ pub async fn open(
         || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
     control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
     let (store, report) = open_store()?;
-    tell("store", &report);
+    log_replay("store", &report);
     control_files::refuse_older_state(&dir, &group.state(), &store)?;
+
     // At the first start, the journal's directory must stay empty until here.
     begin_incarnation(&marks, start, &store);
+
     // A joining node receives values that are older than itself.
     let before_ms = last_start_ms.or(identity.joined.then_some(0));
     let clock = WallClock::open(&dir.sub("journal"), before_ms)
-        .map_err(io("reading what is known of the clock"))?;
-    let context_secret = first::begin(&group, &identity).await?.context_secret();
-    confirm(&identity_dir, &identity)?;
-    let opened = Opened {
-        data: report.last,
-        ..opened
-    };
-    let stored = Stored {
+        .map_err(io_error("reading what is known of the clock"))?;
+
+    let context_secret = first::initialize(&group, &identity).await?.context_secret();
+    confirm_first_start(&identity_dir, &identity)?;
+
+    let storage = OpenedStorage {
         store,
         group,
         marks,
         memory,
-        opened,
+        opened: Opened {
+            data: report.last,
+            ..opened
+        },
         clock,
         context_secret,
     };
-    let node = assemble(options, identity, authority, stored)?;
+    let node = assemble(options, identity, authority, storage)?;
     node.disk_monitor
         .check_disk()
-        .map_err(io("looking at free space"))?;
+        .map_err(io_error("looking at free space"))?;
+
     lanes.cluster.get_or_init(|| node.cluster.clone());
     node.cluster.joins_by(lanes);
-    post.node_is(node.clone());
+    inbox.set_node(node.clone());
     Ok(OpenNode {
         node,
         dir,
         way,
-        said,
+        declaration,
     })
 }
 
-/// This node's identity and addresses, as known before it is open.
-struct Arrival {
+/// Fails if the journals belong to another node, or if another machine runs with this node's id.
+/// Returns the other nodes that responded at the addresses in the join token.
+async fn check_not_copied(
+    options: &NodeOptions,
+    dir: &DataDir,
+    identity_dir: &Path,
+) -> Result<BTreeSet<NodeId>, NodeOpenError> {
+    // `resolve_identity` reports an identity that cannot be read.
+    let identity = match identity::read(identity_dir) {
+        Ok(Some(identity)) if identity.born => identity,
+        Ok(_) | Err(_) => return Ok(BTreeSet::new()),
+    };
+
+    check_owner(
+        &[dir.sub("journal"), dir.sub("control")],
+        identity.cluster,
+        identity.node,
+    )?;
+    copies::probe_other_nodes(&identity, identity_dir, options.join.as_ref()).await
+}
+
+/// Writes this node's id and name, and the names of the counted operations, to the crash buffer.
+fn record_worker_identity(identity: &Identity) {
+    let operations = OPERATIONS
+        .iter()
+        .map(|(_, name)| (*name).to_owned())
+        .collect();
+    flight::note_who(&WorkerIdentity {
+        node: identity.node.0,
+        name: identity.name.clone(),
+        work: operations,
+    });
+}
+
+/// Removes the access of other users to the identity files, and logs each file that had it.
+fn restrict_identity_files(identity_dir: &Path) -> Result<(), NodeOpenError> {
+    for path in identity::close_to_others(identity_dir)? {
+        tracing::warn!(path = %path.display(), "other users could read this file; it is closed to them now (mode 0600)");
+    }
+    Ok(())
+}
+
+/// This node's identity, listener and addresses, and the peers that a join response named. All are
+/// known before the stored data is opened.
+struct ResolvedIdentity {
     identity: Identity,
     neighbours: Vec<Neighbour>,
     listener: Option<Settings>,
@@ -355,18 +397,20 @@ struct Arrival {
 }
 
 /// Reads this node's identity. A new node founds a cluster or joins one.
-async fn arrive(
+async fn resolve_identity(
     options: &NodeOptions,
     dir: &DataDir,
     identity_dir: &Path,
-) -> Result<Arrival, NodeOpenError> {
-    let known = identity::read(identity_dir)?;
+) -> Result<ResolvedIdentity, NodeOpenError> {
+    let existing = identity::read(identity_dir)?;
+
     // Bind before anything is created or requested, because a port in use is the most common
     // mistake.
-    let listener = listen(options, known.as_ref())?;
-    let reached = reached(options, listener.as_ref());
-    let advertised = advertised(&reached);
-    let (identity, neighbours) = match (known, &options.join) {
+    let listener = bind_peer_listener(options, existing.as_ref())?;
+    let reached = reachability(options, listener.as_ref());
+    let advertised = advertised_addresses(&reached);
+
+    let (identity, neighbours) = match (existing, &options.join) {
         (Some(identity), Some(token))
             if !identity::replacement::is_or_was(identity_dir, token.authority)? =>
         {
@@ -392,7 +436,8 @@ async fn arrive(
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
     };
-    Ok(Arrival {
+
+    Ok(ResolvedIdentity {
         identity,
         neighbours,
         listener,
@@ -414,16 +459,17 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
     }
 }
 
-/// A single node starts even if it cannot listen for peers: another node on this machine may have
-/// the port.
-fn listen(
+/// Binds the address for peers. A node that neither joins nor has joined a cluster starts even if
+/// that fails, because another node on this machine may have the port.
+fn bind_peer_listener(
     options: &NodeOptions,
-    known: Option<&Identity>,
+    existing: Option<&Identity>,
 ) -> Result<Option<Settings>, NodeOpenError> {
     let Some(address) = options.peer_listen else {
         return Ok(None);
     };
-    let joins = options.join.is_some() || known.is_some_and(|identity| identity.joined);
+
+    let joins = options.join.is_some() || existing.is_some_and(|identity| identity.joined);
     match Settings::bind(address) {
         Ok(settings) => Ok(Some(settings)),
         Err(source) if joins => Err(NodeOpenError::PeerListen { address, source }),
@@ -435,12 +481,14 @@ fn listen(
 }
 
 /// Marks the first start as complete.
-fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+fn confirm_first_start(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     if identity.born {
         return Ok(());
     }
+
     identity::confirm(identity_dir, identity)?;
     join::forget_join_request(identity_dir);
+
     let what = if identity.joined {
         "this node is one of a cluster now"
     } else {
@@ -452,41 +500,41 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
 
 /// Refuses to start a cluster member without a peer listener. It would look healthy and take part
 /// in nothing.
-fn refuse_to_be_deaf(
+fn require_peer_listener(
     options: &NodeOptions,
-    way: &Way,
+    way: &GossipTransport,
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
-    let others = state
+    let has_other_members = state
         .members
         .keys()
         .filter(|node| state.member(**node).is_some())
         .count()
         > 1;
-    if way.peers.is_some() || !others {
+    if way.peers.is_some() || !has_other_members {
         return Ok(());
     }
+
     let why = match options.peer_listen {
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
     // An address may appear late after a boot, and systemd does not restart after a configuration
     // error.
-    Err(NodeOpenError::Deaf {
+    Err(NodeOpenError::NoPeerListener {
         why,
-        may_pass: options.peer_listen.is_some(),
+        is_transient: options.peer_listen.is_some(),
     })
 }
 
-fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Declaration {
-    let commit = |waits| {
-        if waits {
-            LayoutCommit::Manual
-        } else {
-            LayoutCommit::Auto
-        }
+/// Collects what this node announces about itself to the cluster.
+fn declaration(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Declaration {
+    let layout_commit = match options.plans_wait {
+        Some(true) => Some(LayoutCommit::Manual),
+        Some(false) => Some(LayoutCommit::Auto),
+        None => None,
     };
-    let layout_commit = options.plans_wait.map(commit);
+
     Declaration {
         reached,
         addresses,
@@ -498,28 +546,31 @@ fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Decl
 
 /// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard
 /// listener stands for all addresses of this machine.
-fn reached(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
-    let at = listener.and_then(|settings| settings.listener.local_addr().ok());
-    let Some(at) = at else {
+fn reachability(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
+    let bound = listener.and_then(|settings| settings.listener.local_addr().ok());
+    let Some(bound) = bound else {
         return Reached::At(Vec::new());
     };
+
     if !options.advertise.is_empty() {
         return Reached::At(
             options
                 .advertise
                 .iter()
-                .map(|name| with_port(name, at.port()))
+                .map(|name| with_port(name, bound.port()))
                 .collect(),
         );
     }
-    if at.ip().is_unspecified() {
-        Reached::Anywhere { port: at.port() }
+
+    if bound.ip().is_unspecified() {
+        Reached::Anywhere { port: bound.port() }
     } else {
-        Reached::At(vec![at.to_string()])
+        Reached::At(vec![bound.to_string()])
     }
 }
 
-fn advertised(reached: &Reached) -> Vec<String> {
+/// The addresses that this node gives to its peers.
+fn advertised_addresses(reached: &Reached) -> Vec<String> {
     match reached {
         // The network may come up later. Until then only nodes on this machine can reach it.
         Reached::Anywhere { port } if reached.addresses(&[]).is_empty() => {
@@ -531,69 +582,73 @@ fn advertised(reached: &Reached) -> Vec<String> {
 
 /// Records the start, and restores the purge floors before any merge can bring purged data back.
 fn begin_incarnation(marks: &MarksFile, start: u64, store: &DiskStore) {
-    incarnation::note_start(marks, start);
+    incarnation::record_start(marks, start);
     marks.read(|marks| {
         for (partition, floor) in &marks.floors {
             store.raise_floor(*partition, *floor);
         }
-        marks
-            .purged
-            .iter()
-            .for_each(|(partition, stamp)| store.raise_purged(*partition, Some(*stamp)));
+        for (partition, stamp) in &marks.purged {
+            store.raise_purged(*partition, Some(*stamp));
+        }
     });
 }
 
-fn way(
+/// Creates the inbox and, if there is a listener, starts the transport that delivers to it.
+fn start_transport(
     identity_dir: &Path,
     identity: &Identity,
     listener: Option<Settings>,
     incarnation: Incarnation,
-) -> Result<(Way, Arc<Post>), NodeOpenError> {
-    let (post, gossip) = Post::new();
-    let post = Arc::new(post);
+) -> Result<(GossipTransport, Arc<NodeInbox>), NodeOpenError> {
+    let (inbox, gossip) = NodeInbox::new();
+    let inbox = Arc::new(inbox);
     let Some(listener) = listener else {
         return Ok((
-            Way {
+            GossipTransport {
                 peers: None,
                 gossip,
             },
-            post,
+            inbox,
         ));
     };
+
     let PeerFiles {
         authority,
         certificate,
         key,
     } = peer::read(identity_dir, identity)?;
-    let proof = PeerIdentity {
+    let peer_identity = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
         authority,
         certificate,
         key,
     };
-    let inbox = Arc::clone(&post) as Arc<dyn Inbox>;
+
+    let receiver = Arc::clone(&inbox) as Arc<dyn Inbox>;
     let started = Peers::start(
         Settings {
             incarnation: Some(incarnation),
             ..listener
         },
-        &proof,
-        inbox,
+        &peer_identity,
+        receiver,
     );
     let peers = started.map_err(|source| NodeOpenError::Io {
         doing: "listening to other nodes",
         source,
     })?;
+
     Ok((
-        Way {
+        GossipTransport {
             peers: Some(peers),
             gossip,
         },
-        post,
+        inbox,
     ))
 }
 
+/// Opens the control group, or creates its journal at the first start.
 async fn open_group(
     dir: &DataDir,
     identity: &Identity,
@@ -602,17 +657,19 @@ async fn open_group(
     on_poison: OnPoison,
 ) -> Result<(Group, Report), NodeOpenError> {
     let birth = match (identity.born, identity.joined) {
-        (true, _) => group::Birth::Known,
-        (false, false) => group::Birth::Found(birth),
-        (false, true) => group::Birth::Join(birth),
+        (true, _) => group::StartMode::Known,
+        (false, false) => group::StartMode::Found(birth),
+        (false, true) => group::StartMode::Join(birth),
     };
+
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
     let opened = Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await;
     let (group, report) = opened.map_err(NodeOpenError::Control)?;
+
     group.keep_copy(&dir.sub("control"), identity.cluster);
-    let marked = dir.sub("identity");
+    let identity_dir = dir.sub("identity");
     group.level_mark().set(Box::new(move |format| {
-        identity::mark(&marked, format).map_err(std::io::Error::other)
+        identity::mark(&identity_dir, format).map_err(std::io::Error::other)
     }));
     Ok((group, report))
 }
@@ -622,8 +679,8 @@ async fn open_group(
 fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
-        let broken = memory.read(|known| known.pledge_broken);
-        group.set_vote_guard(if broken {
+        let is_broken = memory.read(|memory| memory.pledge_broken);
+        group.set_vote_guard(if is_broken {
             VoteGuard::Broken
         } else {
             VoteGuard::Asking
@@ -634,28 +691,27 @@ fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> b
 
 /// Gives the transport the peers that the join response named, and the members in the control
 /// state.
-fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
+fn register_peers(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     for neighbour in neighbours {
         peers.know(neighbour.node, neighbour.addresses);
     }
-    for (id, member) in state
-        .members
-        .iter()
-        .filter(|(id, _)| state.member(**id).is_some())
-    {
-        peers.know(*id, member.addresses.clone());
+
+    for (id, member) in state.members.iter() {
+        if state.member(*id).is_some() {
+            peers.know(*id, member.addresses.clone());
+        }
     }
 }
 
 /// Locks the directory, waiting up to [`LOCK_TIMEOUT`].
-async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
+async fn lock_data_dir(path: &Path) -> Result<DataDir, DataDirError> {
     let deadline = time::mono() + LOCK_TIMEOUT;
     loop {
         match DataDir::open(path) {
             Err(DataDirError::InUse { .. }) if time::mono() < deadline => {
-                tokio::time::sleep(LOCK_POLL).await
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await
             }
-            held_or_not => return held_or_not,
+            result => return result,
         }
     }
 }
@@ -665,11 +721,13 @@ async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
 fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
     let path = dir.sub("identity").join("node.json");
     for name in ["journal", "control", "index"] {
-        let files = std::fs::read_dir(dir.sub(name)).map(|mut files| files.next().is_some());
-        if files.map_err(|source| IdentityError::Io {
-            path: dir.sub(name),
-            source,
-        })? {
+        let has_files = std::fs::read_dir(dir.sub(name))
+            .map(|mut files| files.next().is_some())
+            .map_err(|source| IdentityError::Io {
+                path: dir.sub(name),
+                source,
+            })?;
+        if has_files {
             let reason =
                 format!("it is missing, though {name} holds a node's data; nothing was changed");
             return Err(IdentityError::Damaged { path, reason });
@@ -678,10 +736,11 @@ fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
     Ok(())
 }
 
-fn tell(what: &'static str, report: &Report) {
+/// Logs what the replay of a journal has read, cut off and repaired.
+fn log_replay(journal: &'static str, report: &Report) {
     if let Some(cut) = &report.cut {
         tracing::warn!(
-            journal = what,
+            journal,
             group = cut.group,
             bytes = cut.bytes,
             records = cut.records,
@@ -689,10 +748,10 @@ fn tell(what: &'static str, report: &Report) {
         );
     }
     for mended in &report.mended {
-        tracing::warn!(journal = what, "{mended}");
+        tracing::warn!(journal, "{mended}");
     }
     tracing::info!(
-        journal = what,
+        journal,
         groups = report.groups,
         records = report.records,
         "journal replayed"

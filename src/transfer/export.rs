@@ -155,7 +155,7 @@ impl Exports {
                                 columns.add_fields(&key, body)?;
                             }
                         }
-                        Ready::Wanting => return Ok((NextStep::Fetch, walk, columns)),
+                        Ready::NeedsFill => return Ok((NextStep::Fetch, walk, columns)),
                         Ready::End => return Ok((NextStep::Done, walk, columns)),
                     }
                 }
@@ -333,7 +333,7 @@ impl ExportState {
                     self.highest_stamp = self.highest_stamp.max(entry.object.highest_stamp());
                     self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
-                Ready::Wanting => return Ok(NextStep::Fetch),
+                Ready::NeedsFill => return Ok(NextStep::Fetch),
                 Ready::End => break,
             }
         }

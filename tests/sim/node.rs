@@ -14,7 +14,7 @@ use crate::net::Host;
 use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why, Word};
 use ringfort_base::id::{Incarnation, NodeId, PartitionId};
-use ringfort_base::limits::MEMORY_GRACE;
+use ringfort_base::limits::OP_ID_GRACE;
 use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::time::ClusterTime;
@@ -337,7 +337,7 @@ impl Node {
         let grace_ms = if io.tombstones {
             tombstones::MEMORY_MS
         } else {
-            MEMORY_GRACE.as_millis() as u64
+            OP_ID_GRACE.as_millis() as u64
         };
         let just_begun = io.now_ms() - self.started_ms < grace_ms;
         Memory {

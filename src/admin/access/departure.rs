@@ -38,7 +38,7 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
     loop {
         if identity_files.control.departure_reason.get().is_some() {
             is_refuted |= refutes(
-                identity_files.control.group.contact(),
+                identity_files.control.group.contact_age(),
                 claimed_at.get_or_insert_with(time::mono).elapsed(),
             );
         }

@@ -5,63 +5,71 @@
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
-use crate::flight::{BOARD, Board, CrashBuffer, SAID_AT, word};
+use crate::flight::{CrashBuffer, SUPERVISOR_LOG_AT, WORKER_BUFFER, WorkerBuffer, word};
 use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
     /// Whether the worker has a log yet and polls this buffer.
     pub fn is_heard(&self) -> bool {
-        self.word(word::HEARS) != 0
+        self.word(word::WORKER_READS_LOG) != 0
     }
 
-    /// Appends a line for the worker after the `said` bytes already written. Returns the new total,
-    /// which is unchanged if the line does not fit.
-    pub fn say(&self, said: u64, line: &[u8]) -> u64 {
+    /// Appends a line for the worker after the first `written` bytes. Returns the new total, which
+    /// is unchanged if the line does not fit.
+    pub fn say(&self, written: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
-        let end = said + bytes.len() as u64;
-        let fits =
-            end <= SUPERVISOR_LOG_BYTES && self.file.write_all_at(&bytes, SAID_AT + said).is_ok();
-        if fits { end } else { said }
+        let end = written + bytes.len() as u64;
+        let fits = end <= SUPERVISOR_LOG_BYTES
+            && self
+                .file
+                .write_all_at(&bytes, SUPERVISOR_LOG_AT + written)
+                .is_ok();
+        if fits { end } else { written }
     }
 }
 
-impl Board {
-    fn hear(&self, from: u64) -> Vec<u8> {
-        if let Some(word) = self.word(word::HEARS) {
+impl WorkerBuffer {
+    fn read_supervisor_log(&self, from: u64) -> Vec<u8> {
+        if let Some(word) = self.word(word::WORKER_READS_LOG) {
             word.store(1, Ordering::Relaxed);
         }
+
+        // Read one byte first. A zero means that nothing new has been written.
         let mut first = [0];
-        // Nothing new has been written.
-        if self.file.read_exact_at(&mut first, SAID_AT + from).is_err() || first == [0] {
+        if self
+            .file
+            .read_exact_at(&mut first, SUPERVISOR_LOG_AT + from)
+            .is_err()
+            || first == [0]
+        {
             return Vec::new();
         }
+
         let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - from).unwrap_or(0)];
-        if self.file.read_exact_at(&mut bytes, SAID_AT + from).is_err() {
+        if self
+            .file
+            .read_exact_at(&mut bytes, SUPERVISOR_LOG_AT + from)
+            .is_err()
+        {
             return Vec::new();
         }
-        bytes.truncate(
-            bytes
-                .iter()
-                .position(|byte| *byte == 0)
-                .unwrap_or(bytes.len()),
-        );
+
+        let end = bytes.iter().position(|byte| *byte == 0);
+        bytes.truncate(end.unwrap_or(bytes.len()));
+
         // Leave a partly written line for the next call.
-        bytes.truncate(
-            bytes
-                .iter()
-                .rposition(|byte| *byte == b'\n')
-                .map_or(0, |at| at + 1),
-        );
+        let last_newline = bytes.iter().rposition(|byte| *byte == b'\n');
+        bytes.truncate(last_newline.map_or(0, |index| index + 1));
         bytes
     }
 }
 
-/// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call
-/// shows the supervisor that the worker is reading.
+/// Returns the supervisor's complete lines after offset `from`, or nothing without a crash buffer.
+/// The first call shows the supervisor that the worker is reading.
 pub fn hear(from: u64) -> Vec<u8> {
-    BOARD
+    WORKER_BUFFER
         .get()
-        .map(|board| board.hear(from))
+        .map(|buffer| buffer.read_supervisor_log(from))
         .unwrap_or_default()
 }
 
@@ -72,23 +80,29 @@ mod tests {
 
     #[test]
     fn the_worker_hears_each_line_once_and_what_does_not_fit_is_not_said() {
-        let (deck, board) = pair();
+        let (deck, buffer) = pair();
         assert!(!deck.is_heard());
-        assert_eq!(board.hear(0), b"");
+        assert_eq!(buffer.read_supervisor_log(0), b"");
         assert!(deck.is_heard());
-        let said = deck.say(deck.say(0, b"one"), b"two");
+        let written = deck.say(deck.say(0, b"one"), b"two");
         assert_eq!(
-            (board.hear(0).as_slice(), board.hear(4).as_slice()),
+            (
+                buffer.read_supervisor_log(0).as_slice(),
+                buffer.read_supervisor_log(4).as_slice()
+            ),
             (&b"one\ntwo\n"[..], &b"two\n"[..])
         );
-        assert_eq!((said, board.hear(said)), (8, Vec::new()));
-        let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - said).unwrap()];
-        assert_eq!(deck.say(said, &long), said, "its end has no room");
-        let full = deck.say(said, &long[1..]);
         assert_eq!(
-            (full, board.hear(said).len() as u64),
-            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - said)
+            (written, buffer.read_supervisor_log(written)),
+            (8, Vec::new())
         );
-        assert_eq!(board.hear(full), b"");
+        let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written).unwrap()];
+        assert_eq!(deck.say(written, &long), written, "its end has no room");
+        let full = deck.say(written, &long[1..]);
+        assert_eq!(
+            (full, buffer.read_supervisor_log(written).len() as u64),
+            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written)
+        );
+        assert_eq!(buffer.read_supervisor_log(full), b"");
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// Bytes in the name of a token or a user.
+/// The maximum size of the name of a token or a user.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Bytes in a password. Longer ones would let a client burn processor time in argon2.
+/// The maximum size of a password. Longer ones would let a client burn processor time in argon2.
 pub const PASSWORD_BYTES_MAX: usize = 256;
-/// Characters in a password, at least (ASVS 6.2.1).
+/// The minimum number of characters in a password (ASVS 6.2.1).
 pub const PASSWORD_CHARS_MIN: usize = 8;
 
 /// How long a browser stays signed in: a working day, with its breaks.

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-/// Bytes of one command: several times the largest (the header of an import) with its envelope, and
-/// a small part of a control journal segment.
+/// The maximum size of one command: several times the largest (the header of an import) with its
+/// envelope, and a small part of a control journal segment.
 pub const CONTROL_COMMAND_BYTES_MAX: usize = 256 * 1024;
-/// The leader's heartbeat interval. The library checks every 1.5 intervals whether a heartbeat is
-/// due.
+/// The leader's heartbeat interval. The Raft library checks every 1.5 intervals whether a heartbeat
+/// is due.
 pub const CONTROL_HEARTBEAT: Duration = Duration::from_millis(150);
-/// How long a voter supports the leader after hearing from it: three heartbeats as the library
-/// sends them. It then waits a random time of up to as long again, so changes resume about 1.5 s
-/// after a leader dies.
+/// How long a voter supports the leader after its last message: three heartbeats as the Raft
+/// library sends them. The voter then waits a random time of up to as long again, so changes resume
+/// about 1.5 s after a leader dies.
 pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
 /// A leader whose own write is not durable after this long no longer counts as the leader.
 pub const CONTROL_STALL_MAX: Duration = Duration::from_secs(2);

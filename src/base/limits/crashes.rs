@@ -2,27 +2,28 @@
 
 use std::time::Duration;
 
-/// Bytes of one report: several of them fit into a mail, and it fits into one frame between nodes.
+/// The maximum size of one report. Several reports fit into a mail, and one fits into a frame
+/// between nodes.
 pub const CRASH_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of one node's crash reports that a machine keeps: a page of reports is some hundred KiB at
-/// the most.
+/// How many bytes of one node's crash reports a machine keeps. A page of reports takes a few
+/// hundred KiB at most.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
-/// Members, threads and other lists in a report.
+/// The maximum number of entries in each list of a report, such as members and threads.
 pub const CRASH_ROWS: usize = 64;
-/// Bytes of a backtrace: the deepest of ours has a hundred frames.
+/// The maximum size of a backtrace. Ringfort's deepest has a hundred frames.
 pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
 /// How long one node searches its reports. With the round trip, this stays within the time that all
-/// nodes have to answer.
+/// nodes have to respond.
 pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
-/// Peers that store a report. One of them may be down too.
+/// How many peers store a report. One is not enough, because it may be down too.
 pub const CRASH_COPIES: usize = 2;
 
-/// Bytes of the supervisor's log during one run of its worker: a hundred lines, where a few are
-/// usual.
+/// How many bytes the supervisor may log during one run of its worker. This holds a hundred lines,
+/// and a few are usual.
 pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
-pub const WATCH_TICK: Duration = Duration::from_millis(250);
+pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
 /// A runtime without progress for this long, in a live process, counts as hung. It is ten times
 /// what a busy one takes.
 pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -32,8 +33,9 @@ pub const RUNTIME_BEAT: Duration = Duration::from_millis(250);
 /// How long a crash sender may take, with all peers together.
 pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
 
-/// Consecutive ends, each soon after its start, after which a rescue console replaces the worker.
-/// Another attempt would fail alike, and the pauses between them have outlasted a transient cause.
+/// After this many consecutive exits, each soon after its start, a rescue console replaces the
+/// worker. Another attempt would fail in the same way, because the pauses between the attempts have
+/// outlasted any transient cause.
 pub const RESCUE_AFTER_ENDS: u32 = 5;
-/// The time limit when an operator has all stored data examined.
+/// The timeout for a check of all stored data that an operator has requested.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

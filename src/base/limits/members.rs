@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-/// One sentence on why a node is drained.
+/// The maximum size of the reason for draining a node, which is one sentence.
 pub const DRAIN_REASON_BYTES_MAX: usize = 200;
-/// Nodes of a cluster that are not removed: gossip and layout are made for tens, and a list of
-/// owners has nine.
+/// The maximum number of nodes in a cluster, not counting removed ones. Gossip and the layout are
+/// designed for tens of nodes, and a list of owners has nine.
 pub const NODES_MAX: usize = 64;
-/// Addresses at which one node is reached: those of a machine with several networks, inside and
-/// outside.
+/// The maximum number of addresses of one node. It suffices for a machine with several networks,
+/// internal and external.
 pub const NODE_ADDRESSES_MAX: usize = 8;
-/// Bytes in the name of a release.
+/// The maximum size of the name of a release.
 pub const RELEASE_BYTES_MAX: usize = 64;
 /// The default weight of a node. It leaves room for finer weights below it.
 pub const NODE_WEIGHT_DEFAULT: u32 = 100;
 /// The largest weight: a million gibibytes on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 
-/// Bytes of one packet of the membership protocol. It fits into one packet on any network. It is
-/// not a setting, because nodes that differed in it would hear each other in one direction only.
+/// The size of one packet of the membership protocol. It fits into one packet on any network. It is
+/// not a setting, because between nodes that differed in it, messages would arrive in one direction
+/// only.
 pub const SWIM_PACKET_BYTES: usize = 1100;
 /// Queued membership messages: a few for every node. Beyond this the oldest is dropped, as a
 /// network would drop it.

@@ -4,41 +4,42 @@ use std::time::Duration;
 
 use crate::limits::MERGED_BYTES_MAX;
 
-/// How long an owner may take to answer a request of the data path: longer than a slow sync,
-/// shorter than a client's request.
+/// How long an owner may take to respond to a request of the data path. It is longer than a slow
+/// sync, and shorter than a client's request.
 pub const ANSWER_BUDGET: Duration = Duration::from_secs(2);
-/// Hints delivered to one node at a time, beside the requests of devices.
+/// How many hints are delivered to one node at a time, alongside the requests of devices.
 pub const HINTS_AT_ONCE: usize = 128;
-/// Objects or digests in one page of a handoff: 40 bytes and a key each.
+/// How many objects or digests one page of a handoff holds. Each takes 40 bytes and a key.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
-/// Partitions that a node merges at a time, so that it has capacity left for other work.
+/// How many partitions a node merges at a time. The limit leaves it capacity for other work.
 pub const HANDOFFS_AT_ONCE: usize = 4;
 /// The wait before a report to the control group is repeated.
 pub const REPORT_AGAIN: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// Bytes per second that arrive for one partition. It is a fraction of what a disk and a link can
+/// The rate limit for the handoff of one partition. It is a fraction of what a disk and a link can
 /// do, so that devices have priority.
 pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
-/// Bytes of a frame from an unauthenticated sender: a join request with a certificate's worth of
-/// text.
+/// The maximum size of a frame from an unauthenticated sender. It holds a join request with as much
+/// text as a certificate has.
 pub const GUEST_FRAME_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of a frame between admitted nodes: the largest value with the contexts of its siblings.
-/// Nearly every message fits.
+/// The maximum size of a frame between admitted nodes: the largest value with the contexts of its
+/// siblings. Nearly every message fits.
 pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Bytes of a message of several frames: the largest possible object and its envelope.
+/// The maximum size of a message of several frames: the largest possible object and its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 1024 * 1024;
 /// Bytes of a frame's body that are allocated at once. More follows only as data arrives, so a
 /// claimed length costs nothing.
 pub const FRAME_STEP_BYTES: usize = 64 * 1024;
 
-/// Nodes that a node keeps connections to: far above any site of today, and each is eight
-/// connections.
+/// The maximum number of nodes to which a node keeps connections. It is far above the size of any
+/// current site, and each peer costs eight connections.
 pub const PEERS_MAX: usize = 64;
-/// Bytes of one address that a peer announces: the longest host name and a port.
+/// The maximum size of one address that a peer announces: the longest host name and a port.
 pub const PEER_ADDRESS_BYTES_MAX: usize = 260;
-/// Addresses of one peer: every interface of a machine and a name.
+/// The maximum number of addresses of one peer. It suffices for every interface of a machine and a
+/// name.
 pub const PEER_ADDRESSES_MAX: usize = 16;
 
 /// The timeout for each step of connecting to a peer: TCP, then TLS and the greeting.

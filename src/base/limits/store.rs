@@ -4,27 +4,28 @@ use std::time::Duration;
 
 use crate::limits::REPLICAS_MAX;
 
-/// Bytes of the journal's first segment: small, because a start on an empty directory waits for its
-/// zeros to be synced.
+/// The size of the journal's first segment. It is small, because a start on an empty directory
+/// waits for its zeros to be synced.
 pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 
-/// Bytes of one commit group: several largest values, a small part of a segment.
+/// The maximum size of one commit group. It holds several of the largest values, and is a small
+/// part of a segment.
 pub const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes of an object's record after a write: two values of maximum size as siblings, and their
-/// metadata. Writers must read and merge a key that has more.
+/// The maximum size of an object's record after a write: two values of maximum size as siblings,
+/// and their metadata. Writers must read and merge a key that has more.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Bytes of one journal record. What the owners of a key accepted separately during a network
-/// partition must fit together, or they could never converge. It fits into a segment.
+/// The maximum size of one journal record. What the owners of a key accepted separately during a
+/// network partition must fit together, or they could never converge. It fits into a segment.
 pub const MERGED_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
-/// Bytes acked but not yet in the index before new writes are refused with 503 (they live in
-/// memory).
+/// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond
+/// this new writes are refused with 503.
 pub const OVERLAY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// When the index stalls for so long, the process ends so that a fresh start replays the journal;
-/// fjall has known ways to hang for ever.
+/// If the index stalls for this long, the process exits so that a fresh start replays the journal.
+/// fjall has known ways to hang forever.
 pub const INDEX_STALL_EXIT: Duration = Duration::from_secs(60);
 
 /// Free space below which writes are refused: two segments, a compaction's copy and room for a

@@ -3,28 +3,29 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Bytes of a note, a URL or a cron expression: all of them are control state.
+/// The maximum size of a note, a URL or a cron expression. All of them are stored in the control
+/// state.
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The pause between a failed first try and the second.
 pub const TASK_RETRY_MS: u64 = 2000;
 /// How often a node with tasks checks for work. It is short compared with the two seconds that a
-/// takeover may add to the patience.
+/// takeover may add to the heartbeat timeout.
 pub const TASK_POLL: Duration = Duration::from_millis(100);
 /// The longest time between two requests for a task, so that a corrected clock takes effect.
 pub const TASK_ASK_MS_MAX: u64 = 5000;
 
-/// How long the ledger keeps a row: a year, and a month to look at it.
+/// How long the ledger keeps a row: a year, plus a month in which to review it.
 pub const LEDGER_TTL_MS: u64 = 400 * 86_400_000;
-/// Rows of a task that stay in the control state, where a node without a quorum can still show
-/// them.
+/// How many ledger rows of a task stay in the control state, where a node without a quorum can
+/// still show them.
 pub const LEDGER_ROWS_KEPT: usize = 5;
 
-/// The patience of a program; the shortest outlasts an election.
+/// The allowed range of a program's heartbeat timeout. The shortest one outlasts an election.
 pub const TIMEOUT_MS: RangeInclusive<u64> = 3000..=3_600_000;
-/// The patience of a program that names none: it outlasts the restart of its node.
+/// The heartbeat timeout of a program that sets none. It outlasts a restart of the program's node.
 pub const TIMEOUT_MS_DEFAULT: u64 = 10_000;
-/// The patience of a node that calls a program. With an election it stays within the seven seconds
-/// of a takeover.
+/// The heartbeat timeout of a node that calls a program. Together with an election, it stays within
+/// the seven seconds of a takeover.
 pub const NODE_TIMEOUT_MS: u64 = 4000;
 /// How long a failed try stays open for the `Retry-After` of its server. Its failure shows only
 /// afterwards.

@@ -1,8 +1,8 @@
-//! The threads for blocking work.
+//! Runs blocking work on a pool of threads.
 //!
-//! tokio gives work to its idle threads in turn, so a steady trickle keeps every thread that a
-//! burst has started, each with its stack and its allocator cache. Here the thread that became idle
-//! last gets the work, and the others end.
+//! tokio rotates work among its idle threads, so a steady trickle keeps every thread that a burst
+//! has started, each with its stack and its allocator cache. In this pool the thread that became
+//! idle last gets the work, and the others exit.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,31 +16,33 @@ use tokio::sync::oneshot;
 
 use crate::{allocator, tasks};
 
-/// More than the permits for lists, rows, searches and long jobs add up to, so that short work
+/// This exceeds the sum of the permits for lists, rows, searches and long jobs, so that short work
 /// always finds a thread.
 const THREADS_MAX: usize = 128;
-/// Longer than the period of the frequent checks, so that they start no threads.
+/// A thread exits after it has been idle for this long. The time exceeds the period of the frequent
+/// checks, so that they start no threads.
 const IDLE_MAX: Duration = Duration::from_millis(1200);
 
-static OF_PROCESS: OnceLock<Arc<Pool>> = OnceLock::new();
+static POOL: OnceLock<Arc<Pool>> = OnceLock::new();
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Starts the pool of this process. Its threads can use the runtime.
 pub fn begin(runtime: Handle) -> io::Result<()> {
     let pool = Pool::start(runtime, IDLE_MAX)?;
-    OF_PROCESS.get_or_init(|| pool);
+    POOL.get_or_init(|| pool);
     Ok(())
 }
 
 /// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of
 /// tokio's.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     submit(Box::new(move || {
-        drop(tell.send(catch_unwind(AssertUnwindSafe(work))))
+        drop(sender.send(catch_unwind(AssertUnwindSafe(work))))
     }));
-    let result = told
+
+    let result = receiver
         .await
         .map_err(|_dropped| io::Error::other("the process is ending"))?;
     result.map_err(|panic| {
@@ -51,31 +53,31 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     })
 }
 
-fn submit(job: Job) {
-    match OF_PROCESS.get() {
+fn submit(job: BlockingJob) {
+    match POOL.get() {
         Some(pool) => pool.submit(job),
         None => drop(tokio::task::spawn_blocking(job)),
     }
 }
 
-/// Waits until all work is done, or for `patience`.
-pub fn finish(patience: Duration) {
-    if let Some(pool) = OF_PROCESS.get() {
-        pool.finish(patience);
+/// Waits until all work is done, but no longer than `timeout`.
+pub fn finish(timeout: Duration) {
+    if let Some(pool) = POOL.get() {
+        pool.finish(timeout);
     }
 }
 
 struct Pool {
     runtime: Handle,
     idle_max: Duration,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     became_idle: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    jobs: VecDeque<Job>,
-    /// What wakes each idle thread. The last one became idle last.
+struct PoolState {
+    jobs: VecDeque<BlockingJob>,
+    /// The condition variable of each idle thread, in the order in which the threads became idle.
     idle: Vec<Arc<Condvar>>,
     threads: usize,
 }
@@ -92,31 +94,33 @@ impl Pool {
         Ok(pool)
     }
 
-    fn submit(self: &Arc<Self>, job: Job) {
+    fn submit(self: &Arc<Self>, job: BlockingJob) {
         let mut state = self.state.lock();
         state.jobs.push_back(job);
-        if let Some(wake) = state.idle.pop() {
-            wake.notify_one();
+
+        if let Some(wakeup) = state.idle.pop() {
+            wakeup.notify_one();
         } else if state.threads < THREADS_MAX {
-            // The job then waits for a busy thread. The alarm `threads_used_up` reports the
-            // refusal.
+            // If the system refuses a new thread, the job waits for a busy one. The alarm
+            // `threads_used_up` reports the refusal.
             let _refused = self.add_thread(&mut state);
         }
     }
 
-    fn add_thread(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+    fn add_thread(self: &Arc<Self>, state: &mut PoolState) -> io::Result<()> {
         let pool = Arc::clone(self);
         thread::Builder::new()
             .name("blocking".to_owned())
-            .spawn(move || pool.work())?;
+            .spawn(move || pool.run_thread())?;
         state.threads += 1;
         Ok(())
     }
 
-    fn work(&self) {
+    fn run_thread(&self) {
         let _runtime = self.runtime.enter();
-        let wake = Arc::new(Condvar::new());
+        let wakeup = Arc::new(Condvar::new());
         let mut state = self.state.lock();
+
         loop {
             while let Some(job) = state.jobs.pop_front() {
                 MutexGuard::unlocked(&mut state, || {
@@ -125,14 +129,22 @@ impl Pool {
                     allocator::join_give_back();
                 });
             }
-            state.idle.push(Arc::clone(&wake));
+
+            state.idle.push(Arc::clone(&wakeup));
             self.became_idle.notify_all();
-            wake.wait_for(&mut state, self.idle_max);
-            // `submit` removes the thread that it wakes.
-            let Some(at) = state.idle.iter().position(|idle| Arc::ptr_eq(idle, &wake)) else {
+            wakeup.wait_for(&mut state, self.idle_max);
+
+            // `submit` removes the thread that it wakes, so one that is still in the list got no
+            // job.
+            let Some(index) = state
+                .idle
+                .iter()
+                .position(|idle| Arc::ptr_eq(idle, &wakeup))
+            else {
                 continue;
             };
-            state.idle.remove(at);
+            state.idle.remove(index);
+
             // One thread stays, because the system may refuse a new one.
             if state.threads > 1 {
                 state.threads -= 1;
@@ -142,11 +154,11 @@ impl Pool {
         }
     }
 
-    fn finish(&self, patience: Duration) {
+    fn finish(&self, timeout: Duration) {
         self.became_idle.wait_while_for(
             &mut self.state.lock(),
             |state| state.idle.len() < state.threads,
-            patience,
+            timeout,
         );
     }
 }

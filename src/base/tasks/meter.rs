@@ -10,11 +10,12 @@ use crate::tasks::Counted;
 
 /// A boxed task. The runtime's task code is compiled once per future type, and without boxing it
 /// would be a twelfth of the program.
-type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// A task whose polls are counted and timed in its group's statistics.
 pub struct Metered<T> {
     counted: Counted,
-    task: Task<T>,
+    task: BoxedTask<T>,
 }
 
 impl<T> Metered<T> {
@@ -31,15 +32,15 @@ impl<T> Future for Metered<T> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
         let Self { counted, task } = self.get_mut();
-        let turn = counted.turn();
+        let timer = counted.turn();
         let polled = task.as_mut().poll(context);
-        turn.over();
+        timer.over();
         polled
     }
 }
 
 /// Turns a task's panic into its result. The task's state is never used after that.
-pub struct Caught<T>(Task<T>);
+pub struct Caught<T>(BoxedTask<T>);
 
 impl<T> Caught<T> {
     pub fn new(task: impl Future<Output = T> + Send + 'static) -> Self {
@@ -54,7 +55,7 @@ impl<T> Future for Caught<T> {
         let task = self.get_mut().0.as_mut();
         match catch_unwind(AssertUnwindSafe(|| task.poll(context))) {
             Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(done)) => Poll::Ready(Ok(done)),
+            Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
             Err(panic) => Poll::Ready(Err(panic)),
         }
     }

@@ -19,58 +19,61 @@ use crate::time;
 
 /// The share of one thread's time that the polls may take.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// How much work beyond that share they may do before they are spread. A longer poll counts as
-/// blocked.
+/// How much work beyond that share the polls may do before they are spread over all threads. A
+/// single poll that takes longer counts as blocked.
 const EXCESS_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
 mod tests;
 
-static OF_PROCESS: OnceLock<Arc<RequestQueue>> = OnceLock::new();
+static QUEUE: OnceLock<Arc<RequestQueue>> = OnceLock::new();
 
 struct RequestQueue {
     runtime: Handle,
-    began: Instant,
-    ready: Mutex<Ready>,
-    /// When the polls so far would end if they got only their share of one thread. In nanoseconds
-    /// since `began`.
+    origin: Instant,
+    ready: Mutex<ReadyTasks>,
+    /// When the polls so far would end if they got only their share of one thread, in nanoseconds
+    /// since `origin`.
     busy_until_ns: AtomicU64,
 }
 
 #[derive(Default)]
-struct Ready {
+struct ReadyTasks {
     tasks: VecDeque<Runnable>,
-    /// When the queue last moved on. `None` if no tokio task runs it.
-    moved_ns: Option<u64>,
+    /// When the queue was started or last handed out a task. It is `None` while no tokio task runs
+    /// the queue.
+    progress_ns: Option<u64>,
 }
 
 /// Starts the queue of this process, on the current runtime.
 pub fn begin() {
-    OF_PROCESS.get_or_init(RequestQueue::new);
+    QUEUE.get_or_init(RequestQueue::new);
 }
 
-/// Drops the tasks that the end of the runtime has woken, so that no thread waits for their
-/// answers.
+/// Drops the tasks that the runtime's shutdown has woken, so that no thread waits for their
+/// responses.
 pub fn end() {
-    while let Some(task) = OF_PROCESS.get().and_then(|queue| queue.next(0)) {
+    while let Some(task) = QUEUE.get().and_then(|queue| queue.next(0)) {
         drop(task);
     }
 }
 
 /// Runs a task of a request. Before [`begin`] it is an ordinary tokio task.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-    // The panic hook has reported it, and the other tasks must go on.
+    // A panic is caught and ignored, because the panic hook has reported it and the other tasks
+    // must continue.
     let task = Caught::new(task);
-    match OF_PROCESS.get() {
+    match QUEUE.get() {
         Some(queue) => queue.spawn(task),
         None => drop(Handle::current().spawn(task)),
     }
 }
 
-/// Lets the tasks run that were ready when the caller was woken. The queue has run them already,
-/// but tokio runs the newest first.
+/// Returns after the tasks that were ready when the caller was woken have run. The queue keeps that
+/// order by itself. tokio runs the newest task first, so the caller yields if tokio schedules the
+/// tasks.
 pub async fn after_ready_tasks() {
-    if OF_PROCESS
+    if QUEUE
         .get()
         .is_none_or(|queue| queue.is_overloaded(queue.now_ns()))
     {
@@ -78,9 +81,10 @@ pub async fn after_ready_tasks() {
     }
 }
 
-/// Frees the tasks that wait behind a blocked one. New tasks do that too, but none may come.
+/// Spreads the tasks that wait behind a blocked one over other threads. Scheduling a new task does
+/// that too, but no new task may arrive.
 pub fn relieve() {
-    if let Some(queue) = OF_PROCESS.get() {
+    if let Some(queue) = QUEUE.get() {
         queue.relieve(queue.now_ns());
     }
 }
@@ -89,14 +93,14 @@ impl RequestQueue {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             runtime: Handle::current(),
-            began: time::mono(),
+            origin: time::mono(),
             ready: Mutex::default(),
             busy_until_ns: AtomicU64::new(0),
         })
     }
 
     fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     fn spawn(self: &Arc<Self>, task: Caught<()>) {
@@ -115,14 +119,16 @@ impl RequestQueue {
         if self.is_overloaded(now_ns) {
             return self.spread(task);
         }
+
         let mut ready = self.ready.lock();
         ready.tasks.push_back(task);
-        let moved_ns = ready.moved_ns;
-        ready.moved_ns.get_or_insert(now_ns);
+        let progress_ns = ready.progress_ns;
+        ready.progress_ns.get_or_insert(now_ns);
         drop(ready);
-        match moved_ns {
+
+        match progress_ns {
             None => drop(self.runtime.spawn(Arc::clone(self).run_all())),
-            Some(moved_ns) if now_ns > moved_ns + EXCESS_NS_MAX => self.relieve(now_ns),
+            Some(progress_ns) if now_ns > progress_ns + EXCESS_NS_MAX => self.relieve(now_ns),
             Some(_) => {}
         }
     }
@@ -130,15 +136,18 @@ impl RequestQueue {
     fn relieve(self: &Arc<Self>, now_ns: u64) {
         let mut ready = self.ready.lock();
         if ready
-            .moved_ns
-            .is_some_and(|moved_ns| now_ns > moved_ns + EXCESS_NS_MAX)
+            .progress_ns
+            .is_some_and(|progress_ns| now_ns > progress_ns + EXCESS_NS_MAX)
         {
             let tasks = std::mem::take(&mut ready.tasks);
             drop(ready);
-            tasks.into_iter().for_each(|task| self.spread(task));
+            for task in tasks {
+                self.spread(task);
+            }
         }
     }
 
+    /// Polls a task in a tokio task of its own, which any thread may run.
     fn spread(self: &Arc<Self>, task: Runnable) {
         let queue = Arc::clone(self);
         self.runtime
@@ -152,11 +161,13 @@ impl RequestQueue {
                 self.spread(task);
                 continue;
             }
+
             now_ns = self.run(task, now_ns);
-            // The thread's other tasks get their turn.
-            let yields = !tokio::task::coop::has_budget_remaining();
+
+            // Let the thread's other tokio tasks run when this one has used up its budget.
+            let will_yield = !tokio::task::coop::has_budget_remaining();
             tokio::task::coop::consume_budget().await;
-            if yields {
+            if will_yield {
                 now_ns = self.now_ns();
             }
         }
@@ -165,18 +176,19 @@ impl RequestQueue {
     fn next(&self, now_ns: u64) -> Option<Runnable> {
         let mut ready = self.ready.lock();
         let task = ready.tasks.pop_front();
-        ready.moved_ns = task.is_some().then_some(now_ns);
+        ready.progress_ns = task.is_some().then_some(now_ns);
         task
     }
 
-    /// Polls a task, and returns when that ended.
-    fn run(&self, task: Runnable, began_ns: u64) -> u64 {
+    /// Polls a task, and returns the time at which the poll ended.
+    fn run(&self, task: Runnable, started_ns: u64) -> u64 {
         task.run();
         let ended_ns = self.now_ns();
-        let cost_ns = ended_ns.saturating_sub(began_ns) * 100 / BUSY_PERCENT_MAX;
+        let cost_ns = ended_ns.saturating_sub(started_ns) * 100 / BUSY_PERCENT_MAX;
+
         // The limit lets the tasks return to one thread soon after the load ends.
         let add =
-            |until_ns: u64| (until_ns.max(began_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
+            |until_ns: u64| (until_ns.max(started_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
         self.busy_until_ns
             .update(Ordering::Relaxed, Ordering::Relaxed, add);
         ended_ns

@@ -1,12 +1,12 @@
-//! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and
-//! purged elsewhere.
+//! Prepares a partition for its refill after a loss. The keys that remain on this node may have
+//! been deleted and purged on the other owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::handoff::pull::{Slot, Transfer, limit_rate};
-use crate::handoff::{FORGET_AGAIN, Handoff};
+use crate::handoff::pull::{PullSlot, Transfer, limit_rate};
+use crate::handoff::{DROP_RETRY_AFTER, Handoff};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
 use ringfort_base::time::{self, SteadyTime};
@@ -27,7 +27,7 @@ pub(super) struct Copies {
     /// The number of leading keys that every response covers.
     pub covered: usize,
     pub merged: BTreeMap<IndexKey, Object>,
-    /// The lowest floor of the sources.
+    /// The lowest purge floor among the sources.
     pub floor: u64,
 }
 
@@ -36,42 +36,37 @@ impl Transfer {
     /// removes it if they have none. That is one write, so the key survives if a source is lost in
     /// the meantime. Returns whether the merge may begin.
     ///
-    /// It keeps buckets whose acked writes may exist only here. There a deleted value may come
-    /// back, but no acked value is lost.
+    /// It skips buckets whose acknowledged writes may exist only on this node. In those a deleted
+    /// value may come back, but no acknowledged value is lost.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &Sources,
-        slot: &mut Slot<'_>,
+        slot: &mut PullSlot<'_>,
     ) -> bool {
         let assignment = self.view.assignment(self.partition);
-        if self
-            .handoff
-            .durability
-            .partial_refill(&self.view, assignment)
-            .is_some()
-        {
+        let durability = &self.handoff.durability;
+        if durability.partial_refill(&self.view, assignment).is_some() {
             return true;
         }
 
         let me = self.handoff.cluster.who.node;
-        let is_refilled =
-            |numbers| assignment.is_owner(me, numbers) && assignment.is_elsewhere(me, numbers);
-        for bucket in self
-            .view
-            .state
-            .buckets
-            .values()
-            .filter(|bucket| is_refilled(bucket.numbers))
-        {
+        for bucket in self.view.state.buckets.values() {
+            let is_refilled = assignment.is_owner(me, bucket.numbers)
+                && assignment.is_elsewhere(me, bucket.numbers);
+            if !is_refilled {
+                continue;
+            }
+
+            let kind = bucket.definition.kind;
             match self
-                .replace_stale_objects_of(bucket.id, bucket.definition.kind, sources, slot)
+                .replace_stale_objects_of(bucket.id, kind, sources, slot)
                 .await
             {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) => {
                     tracing::warn!(partition = %self.partition, %error, "the refill cannot replace stale objects");
-                    slot.sleep(FORGET_AGAIN).await;
+                    slot.sleep(DROP_RETRY_AFTER).await;
                     return false;
                 }
             }
@@ -79,13 +74,14 @@ impl Transfer {
         true
     }
 
-    /// Returns false if the pull is cancelled.
+    /// Replaces the stale objects of one bucket, page by page. Returns false if the pull is
+    /// cancelled.
     async fn replace_stale_objects_of(
         &self,
         bucket: BucketId,
         kind: Kind,
         sources: &Sources,
-        slot: &mut Slot<'_>,
+        slot: &mut PullSlot<'_>,
     ) -> Result<bool, NodeError> {
         let mut after = None;
         let mut stale = Vec::new();
@@ -109,12 +105,15 @@ impl Transfer {
                 stale.drain(..replaced);
                 continue;
             }
+
+            // Too few sources responded, so the same step is repeated after a pause.
             slot.sleep(Duration::from_millis(RETRY_MS)).await;
         }
         Ok(false)
     }
 
-    /// The sources' fingerprints of these keys. `None` if too few could read them.
+    /// Fetches the sources' fingerprints of these keys. Returns `None` if too few sources could
+    /// read them.
     pub(super) async fn fetch_digests(
         &self,
         sources: &Sources,
@@ -128,8 +127,10 @@ impl Transfer {
                 partition: self.partition,
                 keys: keys.iter().map(WireKey::from).collect(),
             };
-            if let Some(Response::Digests { digests, .. }) =
-                self.ask(from, request).await.map(|frame| frame.response)
+            if let Some(Response::Digests { digests, .. }) = self
+                .send_request(from, request)
+                .await
+                .map(|frame| frame.response)
             {
                 all.extend(digests);
                 responded.insert(from);
@@ -138,7 +139,7 @@ impl Transfer {
         sources.enough(&responded).then_some(all)
     }
 
-    /// The keys whose local object has none of these fingerprints.
+    /// Returns the keys whose local object has none of these fingerprints.
     async fn without_match(
         &self,
         mut keys: Vec<IndexKey>,
@@ -155,8 +156,9 @@ impl Transfer {
         worker::block("merging a partition", compare).await
     }
 
-    /// One page from each source. `None` if too few could read it: while a source is down or
-    /// damaged, this node may have the last copy of an acked write.
+    /// Fetches one page of these keys from each source, and merges the copies. Returns `None` if
+    /// too few sources could read it: while a source is down or damaged, this node may have the
+    /// last copy of an acknowledged write.
     pub(super) async fn fetch_copies(
         &self,
         sources: &Sources,
@@ -172,20 +174,15 @@ impl Transfer {
 
         for from in sources.from() {
             let began = time::mono();
-            let wanted = keys
-                .iter()
-                .take(copies.covered)
-                .map(WireKey::from)
-                .collect();
-            let frame = self
-                .ask(
-                    from,
-                    Request::These {
-                        partition: self.partition,
-                        keys: wanted,
-                    },
-                )
-                .await;
+            let request = Request::These {
+                partition: self.partition,
+                keys: keys
+                    .iter()
+                    .take(copies.covered)
+                    .map(WireKey::from)
+                    .collect(),
+            };
+            let frame = self.send_request(from, request).await;
             let Some(ResponseFrame {
                 response: Response::Objects { objects, more },
                 steady_ms,
@@ -214,14 +211,14 @@ impl Transfer {
             responded.insert(from);
 
             let bytes = objects.iter().map(|(_, sealed)| sealed.len() as u64).sum();
-            self.count(bytes);
+            self.count_received(bytes);
             limit_rate(bytes, began).await;
         }
         sources.enough(&responded).then_some(copies)
     }
 
-    /// Durably replaces the first keys, until the copies end or the store is busy. Returns their
-    /// number.
+    /// Durably replaces the first keys, until the copies end or the store is busy. Returns the
+    /// number of replaced keys.
     async fn replace(
         &self,
         keys: &[IndexKey],

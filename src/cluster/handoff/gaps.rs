@@ -115,21 +115,22 @@ impl Refiller {
             self.prepare(gap, all).await?;
             let transfer = Transfer::new(&self.handoff, &view, gap.partition());
             let is_complete = !is_owner || assignment.is_elsewhere(me, bucket.numbers);
-            let fill = Fill {
+            let refill = GapRefill {
                 transfer,
                 gap: part,
                 bucket,
                 sources,
                 is_complete,
             };
-            if fill.run().await?.is_none() {
+            if refill.run().await?.is_none() {
                 kept.push(bucket.id);
             }
         }
         Ok(kept)
     }
 
-    /// Runs once for gaps that appear together.
+    /// Waits for writes in flight and renews the actor before a gap is refilled. This runs once for
+    /// gaps that appear together.
     async fn prepare(&mut self, gap: &Gap, all: &[Gap]) -> Result<(), NodeError> {
         if self.prepared.iter().any(|prepared| prepared.includes(gap)) {
             return Ok(());
@@ -145,8 +146,9 @@ impl Refiller {
     }
 }
 
-/// The refill of one gap in one bucket. Its steps return `None` if too few sources could read it.
-struct Fill<'a> {
+/// The refill of one gap in one bucket. Its methods return `Ok(None)` if too few sources could read
+/// the gap.
+struct GapRefill<'a> {
     transfer: Transfer,
     gap: Gap,
     bucket: &'a Bucket,
@@ -155,24 +157,21 @@ struct Fill<'a> {
     is_complete: bool,
 }
 
-impl Fill<'_> {
+impl GapRefill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
-        // A listing begins after this key, which may be lost itself.
+        // A listing begins after the first bound, so that key is refilled separately. It may be
+        // lost too.
         let [first, _] = self.gap.listing_bounds();
-        if self
-            .store(
-                self.lost_without_match(Vec::from_iter(first), Vec::new())
-                    .await?,
-            )
-            .await?
-            .is_none()
-        {
+        let lost = self
+            .lost_without_match(Vec::from_iter(first), Vec::new())
+            .await?;
+        if self.store(lost).await?.is_none() {
             return Ok(None);
         }
 
         let mut listed = BTreeSet::new();
         for source in self.sources.from() {
-            if !self.sources.enough(&listed) && self.take_keys_of(source).await?.is_some() {
+            if !self.sources.enough(&listed) && self.copy_keys_from(source).await?.is_some() {
                 listed.insert(source);
             }
         }
@@ -185,7 +184,7 @@ impl Fill<'_> {
     }
 
     /// Fetches each lost key that a source holds in another version than this node.
-    async fn take_keys_of(&self, source: NodeId) -> Result<Option<()>, NodeError> {
+    async fn copy_keys_from(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
         let scope = Scope {
             buckets: [self.bucket.id].into(),
@@ -198,7 +197,8 @@ impl Fill<'_> {
             .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
-            // The sum of no keys. A source that agrees has none left.
+            // Zero is the checksum of an empty range, so a source that agrees has no keys left in
+            // it.
             let range = Box::new(RangeSum {
                 scope: scope.clone(),
                 after: after.take(),
@@ -207,7 +207,7 @@ impl Fill<'_> {
             });
             let response = self
                 .transfer
-                .ask(source, Request::Range { partition, range })
+                .send_request(source, Request::Range { partition, range })
                 .await;
             let (digests, more) = match response.map(|frame| frame.response) {
                 Some(Response::Received) => return Ok(Some(())),
@@ -217,11 +217,8 @@ impl Fill<'_> {
 
             after = digests.last().map(|(key, _)| key.clone());
             let keys = digests.iter().filter_map(|(key, _)| key.get()).collect();
-            if self
-                .store(self.lost_without_match(keys, digests).await?)
-                .await?
-                .is_none()
-            {
+            let lost = self.lost_without_match(keys, digests).await?;
+            if self.store(lost).await?.is_none() {
                 return Ok(None);
             }
             if !more {
@@ -248,21 +245,19 @@ impl Fill<'_> {
             if keys.is_empty() {
                 continue;
             }
+
             let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else {
                 return Ok(None);
             };
-            if self
-                .store(self.lost_without_match(keys, digests).await?)
-                .await?
-                .is_none()
-            {
+            let lost = self.lost_without_match(keys, digests).await?;
+            if self.store(lost).await?.is_none() {
                 return Ok(None);
             }
         }
         Ok(Some(()))
     }
 
-    /// The lost keys of the gap whose local object has none of these fingerprints.
+    /// Returns the lost keys of the gap whose local object has none of these fingerprints.
     async fn lost_without_match(
         &self,
         mut keys: Vec<IndexKey>,
@@ -274,11 +269,10 @@ impl Fill<'_> {
         worker::block("refilling lost keys", move || {
             keys.retain(|key| store.is_lost(key));
             for (key, fingerprint) in digests {
-                let position = key.get().and_then(|key| keys.binary_search(&key).ok());
-                if let Some(at) = position.filter(|at| {
-                    keys.get(*at)
-                        .is_some_and(|key| store.stores(key, fingerprint))
-                }) {
+                if let Some(key) = key.get()
+                    && let Ok(at) = keys.binary_search(&key)
+                    && store.stores(&key, fingerprint)
+                {
                     keys.remove(at);
                 }
             }
@@ -318,7 +312,8 @@ impl Fill<'_> {
             };
             let pendings = worker::block("refilling lost keys", submit).await?;
 
-            if keys.drain(..pendings.len()).len() == 0 {
+            let stored = keys.drain(..pendings.len()).len();
+            if stored == 0 {
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
             for pending in pendings.into_iter().flatten() {

@@ -53,8 +53,8 @@ impl Handoff {
         }
     }
 
-    /// A page of the objects that `receiver` should have, or of their digests if `with_objects` is
-    /// false.
+    /// Responds with a page of the objects that `receiver` should have, or of their digests if
+    /// `with_objects` is false.
     pub async fn handle_page(
         self: &Arc<Self>,
         view: &View,
@@ -102,11 +102,12 @@ impl Handoff {
         let mut bytes = 0;
         let more = range.visit(&self.store, &mut |key, object| {
             let sealed = Sealed::of(key, &object);
-            let full =
+            let is_full =
                 objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
-            if full && !objects.is_empty() {
+            if is_full && !objects.is_empty() {
                 return ControlFlow::Break(());
             }
+
             bytes += sealed.len() + key.as_bytes().len();
             objects.push((WireKey::from(key), sealed));
             ControlFlow::Continue(())
@@ -121,6 +122,7 @@ impl Handoff {
             if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
                 return ControlFlow::Break(());
             }
+
             bytes += object.approx_size();
             digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
@@ -128,7 +130,7 @@ impl Handoff {
         Ok(Response::Digests { digests, more })
     }
 
-    /// The objects of these keys, up to one page.
+    /// Responds with the objects of these keys, up to one page.
     pub async fn handle_objects_by_key(
         self: &Arc<Self>,
         view: &View,
@@ -181,13 +183,13 @@ impl ScanRange {
     ) -> Result<bool, NodeError> {
         let mut stopped_early = false;
         let first = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
+
         for bucket in self.buckets.range(first..) {
-            let resume_after = self
-                .after
-                .as_ref()
-                .filter(|after| after.bucket() == *bucket);
-            let from =
-                resume_after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
+            let from = match &self.after {
+                Some(after) if after.bucket() == *bucket => Bound::Excluded(after.user_key()),
+                _ => Bound::Unbounded,
+            };
+
             store.scan(self.partition, *bucket, from, &mut |key, object| {
                 let flow = visit(key, object);
                 stopped_early = flow.is_break();

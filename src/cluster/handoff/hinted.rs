@@ -16,23 +16,23 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
 /// The wait after a partial delivery. An immediate retry would hardly succeed.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// The outcome of sending the first keys of a list.
-pub(crate) struct Sent {
-    /// For each, whether the receiver needs nothing more of it from this node.
+pub(crate) struct SentKeys {
+    /// For each of those keys, whether the receiver needs nothing more of it from this node.
     pub delivered: Vec<bool>,
     pub bytes: u64,
 }
 
 /// The objects of one request.
 #[derive(Default)]
-struct Batch {
-    /// [`Sent::delivered`], if the receiver accepts all.
+struct MergeBatch {
+    /// The value of [`SentKeys::delivered`] if the receiver accepts all merges.
     delivered: Vec<bool>,
     merges: Vec<Merge>,
     /// For each merge, its position in `delivered` and its partition.
-    places: Vec<(usize, PartitionId)>,
+    positions: Vec<(usize, PartitionId)>,
     bytes: usize,
 }
 
@@ -45,53 +45,54 @@ pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
 
     while let Ok(Some(count)) = load().await {
         if !deliver(&handoff, to, count).await {
-            return tokio::time::sleep(AGAIN).await;
+            return tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 }
 
 /// Tries each loaded hint once. Returns whether all were delivered.
-async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut left: usize) -> bool {
+async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut remaining: usize) -> bool {
     let hints = &handoff.cluster.hints;
     let mut is_complete = true;
 
-    while left > 0 {
-        let keys = hints.next(to, left.min(HINTS_AT_ONCE));
-        let Ok(Sent { delivered, .. }) = handoff.send_keys(to, keys).await else {
+    while remaining > 0 {
+        let keys = hints.next(to, remaining.min(HINTS_AT_ONCE));
+        let Ok(SentKeys { delivered, .. }) = handoff.send_keys(to, keys).await else {
             return false;
         };
+
         hints.delivered(to, &delivered);
         if !delivered.contains(&true) {
             return false;
         }
         is_complete &= !delivered.contains(&false);
-        left -= delivered.len();
+        remaining -= delivered.len();
     }
     is_complete
 }
 
 impl Handoff {
-    /// Has a node merge the durable versions of as many of these keys as fit into one request.
+    /// Sends a node the durable versions of as many of these keys as fit into one merge request.
     pub(crate) async fn send_keys(
         self: &Arc<Self>,
         to: NodeId,
         keys: Vec<IndexKey>,
-    ) -> Result<Sent, NodeError> {
+    ) -> Result<SentKeys, NodeError> {
         let view = self.control.view();
         let read = worker::block("reading missed keys", {
             let this = Arc::clone(self);
             let view = Arc::clone(&view);
             move || Ok(this.read_batch(&view, to, &keys))
         });
-        let Batch {
+        let MergeBatch {
             mut delivered,
             merges,
-            places,
+            positions,
             bytes,
         } = read.await?;
 
         let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
-        for (at, partition) in places {
+        for (at, partition) in positions {
             let outcome = outcomes.next();
             if let Some(Merged::BelowFloor(floor)) = outcome {
                 self.store.raise_floor(partition, floor);
@@ -100,14 +101,14 @@ impl Handoff {
                 *is_delivered &= matches!(outcome, Some(Merged::Held(_)));
             }
         }
-        Ok(Sent {
+        Ok(SentKeys {
             delivered,
             bytes: bytes as u64,
         })
     }
 
-    fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> Batch {
-        let mut batch = Batch::default();
+    fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> MergeBatch {
+        let mut batch = MergeBatch::default();
         for key in keys {
             // On a restored disk, a key that this node no longer owns may be one that the owners
             // have purged since.
@@ -121,7 +122,8 @@ impl Handoff {
                 continue;
             }
 
-            // Both before the read. The missed write may not be durable here yet.
+            // The floor and the durability are taken before the object is read. The missed write
+            // may not be durable on this node yet, and then its hint must stay.
             let floor = self.store.floor(key.partition());
             let is_durable = self.store.is_durable(key);
 
@@ -137,7 +139,9 @@ impl Handoff {
                     break;
                 }
                 batch.bytes += object.len();
-                batch.places.push((batch.delivered.len(), key.partition()));
+                batch
+                    .positions
+                    .push((batch.delivered.len(), key.partition()));
                 batch.merges.push(Merge {
                     key: WireKey::from(key),
                     object,
@@ -150,26 +154,24 @@ impl Handoff {
         batch
     }
 
-    /// The outcomes in order, or none if the node does not respond.
+    /// Sends the merges and returns their outcomes in order. The list is empty if the node does not
+    /// respond.
     async fn request_merges(&self, view: &View, to: NodeId, merges: Vec<Merge>) -> Vec<Merged> {
         if merges.is_empty() {
             return Vec::new();
         }
 
-        // Each merge carries its own epoch and floor.
+        // The partition of the request is arbitrary, because each merge carries its own epoch and
+        // floor.
         let count = merges.len();
-        let body = self.keys.question(
+        let body = self.keys.encode_request(
             view,
             PartitionId(0),
             time::millis(ANSWER_BUDGET),
             Request::Merges(merges),
         );
-        match self
-            .cluster
-            .ask(to, Lane::Bulk, body, ANSWER_BUDGET)
-            .await
-            .map(|frame| frame.response)
-        {
+        let response = self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await;
+        match response.map(|frame| frame.response) {
             Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,
             Ok(_) | Err(_) => Vec::new(),
         }

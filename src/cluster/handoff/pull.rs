@@ -22,102 +22,108 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::{Pending, StoreError};
 
 /// A running pull.
-pub(super) struct Pulling {
+pub(super) struct PullTask {
     pub(super) sources: Sources,
     task: JoinHandle<Here>,
-    /// Dropping it ends the pull after the current page.
-    _goes_on: watch::Sender<()>,
+    /// Dropping this sender cancels the pull after its current page.
+    _cancel_guard: watch::Sender<()>,
 }
 
 /// Limits the concurrent pulls, and stops them while handoff is paused.
-pub(super) struct Turns {
-    free: Semaphore,
+pub(super) struct PullLimiter {
+    permits: Semaphore,
     paused: watch::Sender<bool>,
 }
 
-impl Turns {
+impl PullLimiter {
     pub(super) fn new() -> Self {
         Self {
-            free: Semaphore::new(HANDOFFS_AT_ONCE),
+            permits: Semaphore::new(HANDOFFS_AT_ONCE),
             paused: watch::Sender::new(false),
         }
     }
 
-    /// A pull pauses after its current page.
+    /// Pauses or resumes all pulls. A pull pauses after its current page.
     pub(super) fn pause(&self, pause: bool) {
         self.paused
             .send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
     }
 }
 
-/// One pull's place among the [`Turns`].
-pub(super) struct Slot<'a> {
-    turns: &'a Turns,
-    turn: Option<SemaphorePermit<'a>>,
-    /// Its sender is dropped to cancel the pull.
-    until: watch::Receiver<()>,
+/// One pull's access to the [`PullLimiter`], with its permit while it has one.
+pub(super) struct PullSlot<'a> {
+    limiter: &'a PullLimiter,
+    permit: Option<SemaphorePermit<'a>>,
+    /// The sender of this channel is dropped to cancel the pull.
+    cancel: watch::Receiver<()>,
 }
 
-impl Slot<'_> {
-    /// Waits for a turn, unless it has one. `None` if the pull is cancelled.
+impl PullSlot<'_> {
+    /// Waits until handoff is not paused and this pull has a permit. Returns `None` if the pull is
+    /// cancelled.
     pub(super) async fn acquire(&mut self) -> Option<()> {
-        self.until.has_changed().ok()?;
+        self.cancel.has_changed().ok()?;
 
-        let mut paused = self.turns.paused.subscribe();
+        let mut paused = self.limiter.paused.subscribe();
         if *paused.borrow() {
-            self.turn = None;
+            self.permit = None;
             tokio::select! {
-                _goes_on = paused.wait_for(|paused| !*paused) => {}
-                _ended = self.until.changed() => return None,
+                _resumed = paused.wait_for(|paused| !*paused) => {}
+                _cancelled = self.cancel.changed() => return None,
             }
         }
 
-        if self.turn.is_none() {
-            self.turn = tokio::select! {
+        if self.permit.is_none() {
+            self.permit = tokio::select! {
                 // The semaphore is never closed.
-                turn = self.turns.free.acquire() => turn.ok(),
-                _ended = self.until.changed() => return None,
+                permit = self.limiter.permits.acquire() => permit.ok(),
+                _cancelled = self.cancel.changed() => return None,
             };
         }
         Some(())
     }
 
-    /// Leaves the turn to other partitions meanwhile.
+    /// Sleeps without the permit, so that other partitions can use it. Ends early if the pull is
+    /// cancelled.
     pub(super) async fn sleep(&mut self, duration: Duration) {
-        self.turn = None;
-        let _over = tokio::time::timeout(duration, self.until.changed()).await;
+        self.permit = None;
+        let _elapsed_or_cancelled = tokio::time::timeout(duration, self.cancel.changed()).await;
     }
 }
 
-impl Pulling {
-    /// Starts a pull. It waits for `before` to finish its last page, and then for a turn.
+impl PullTask {
+    /// Starts a pull. It waits for `previous` to finish its last page, and then for a permit.
     pub(super) fn begin(
         transfer: Transfer,
         sources: Sources,
-        turns: Arc<Turns>,
-        here: Here,
-        before: Option<Self>,
+        limiter: Arc<PullLimiter>,
+        local_data: Here,
+        previous: Option<Self>,
     ) -> Self {
-        let (goes_on, until) = watch::channel(());
-        let wanted = sources.clone();
-        let before = before.map(|before| before.task);
+        let (cancel_guard, cancel) = watch::channel(());
+        let task_sources = sources.clone();
+        let previous = previous.map(|previous| previous.task);
+
         let task = worker::spawn("merging a partition", async move {
-            // If it failed, assume that it brought nothing.
-            let brought = match before {
-                Some(before) => before.await.unwrap_or(Here::Nothing),
+            // A previous pull whose task failed counts as having fetched nothing.
+            let fetched = match previous {
+                Some(previous) => previous.await.unwrap_or(Here::Nothing),
                 None => Here::Nothing,
             };
-            let here = if brought == Here::Nothing {
-                here
+            let local_data = if fetched == Here::Nothing {
+                local_data
             } else {
-                brought
+                fetched
             };
-            transfer.merge_in_turn(wanted, &turns, here, until).await
+
+            transfer
+                .pull_partition(task_sources, &limiter, local_data, cancel)
+                .await
         });
         Self {
             sources,
             task,
-            _goes_on: goes_on,
+            _cancel_guard: cancel_guard,
         }
     }
 
@@ -128,17 +134,17 @@ impl Pulling {
 
 /// The sender's state when it read the objects.
 #[derive(Clone, Copy)]
-struct Read {
+struct SenderState {
     steady_ms: u64,
-    /// The sender's floor of the partition.
+    /// The sender's purge floor of the partition.
     floor: u64,
 }
 
-impl Read {
-    fn of(answer: &ResponseFrame) -> Self {
+impl SenderState {
+    fn of(frame: &ResponseFrame) -> Self {
         Self {
-            steady_ms: answer.steady_ms,
-            floor: answer.floor,
+            steady_ms: frame.steady_ms,
+            floor: frame.floor,
         }
     }
 }
@@ -161,53 +167,51 @@ impl Transfer {
     }
 
     /// Merges the partition from enough of its owners, then marks it synced. Ends early when the
-    /// sender of `until` is dropped. If the assignment changes, a new pull starts and skips what
+    /// sender of `cancel` is dropped. If the assignment changes, a new pull starts and skips what
     /// this one fetched.
-    async fn merge_in_turn(
+    async fn pull_partition(
         self,
         sources: Sources,
-        turns: &Turns,
-        here: Here,
-        until: watch::Receiver<()>,
+        limiter: &PullLimiter,
+        local_data: Here,
+        cancel: watch::Receiver<()>,
     ) -> Here {
         let me = self.handoff.cluster.who.node;
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
-        let here = if is_source { Here::All } else { here };
-        let mut slot = Slot {
-            turns,
-            turn: None,
-            until,
+        let local_data = if is_source { Here::All } else { local_data };
+        let mut slot = PullSlot {
+            limiter,
+            permit: None,
+            cancel,
         };
 
         if self.handoff.durability.is_refilling()
             && !self.replace_stale_objects(&sources, &mut slot).await
         {
-            return here;
+            return local_data;
         }
 
-        let mut pull = Pull::new(me, self.handoff.cluster.nearest(sources.from()), here);
+        let mut pull = Pull::new(me, self.handoff.cluster.nearest(sources.from()), local_data);
         while !sources.enough(pull.merged()) {
             if slot.acquire().await.is_none() {
                 return pull.here();
             }
 
-            // Only after the wait, so that the request's timeout starts here.
+            // The core gets the time only after the wait for a permit, so that the wait does not
+            // count against the request's timeout.
             pull.handle_timeout(SteadyTime::now().as_millis());
             match pull.poll_effect() {
-                Some(effect) => self.perform(&mut pull, effect, &slot.until).await,
+                Some(effect) => self.perform(&mut pull, effect, &slot.cancel).await,
                 None => {
-                    slot.sleep(
-                        SteadyTime::from_millis(pull.poll_timeout())
-                            .remaining()
-                            .min(Duration::from_millis(PAGE_MS)),
-                    )
-                    .await
+                    let timeout = SteadyTime::from_millis(pull.poll_timeout()).remaining();
+                    slot.sleep(timeout.min(Duration::from_millis(PAGE_MS)))
+                        .await;
                 }
             }
         }
 
-        // Writing the marks takes two syncs. Other pulls go on meanwhile, and the next write notes
-        // all that have ended.
+        // Writing the marks takes two syncs, so the permit is released first. Other pulls go on
+        // meanwhile, and the next write records all that have ended.
         drop(slot);
         let partition = self.partition;
         let purged = self.handoff.store.purged(partition);
@@ -215,111 +219,100 @@ impl Transfer {
             .merged
             .lock()
             .push((partition, sources.since, purged));
+
         let handoff = Arc::clone(&self.handoff);
-        let noted = self.handoff.cluster.change_marks(move |marks| {
+        let saved = self.handoff.cluster.change_marks(move |marks| {
             for (partition, since, purged) in handoff.merged.lock().drain(..) {
                 marks.synced.insert(partition, since);
                 marks.purged.extend(purged.map(|stamp| (partition, stamp)));
             }
         });
-        if let Err(error) = noted.await {
+        if let Err(error) = saved.await {
             tracing::warn!(%partition, %error, "a merged partition could not be noted; it is merged again");
         }
         Here::Some
     }
 
+    /// Carries out one effect of the core, and reports the result to it.
     async fn perform(
         &self,
         pull: &mut Pull<IndexKey>,
         effect: Effect<IndexKey>,
-        until: &watch::Receiver<()>,
+        cancel: &watch::Receiver<()>,
     ) {
         let partition = self.partition;
-        let behind = |after: Option<IndexKey>| after.as_ref().map(WireKey::from);
+        let now_ms = || SteadyTime::now().as_millis();
+
         match effect {
             Effect::AskObjects {
                 from,
-                question,
+                question: request_id,
                 after,
             } => {
-                let answer = self
-                    .ask(
-                        from,
-                        Request::PageOfObjects {
-                            partition,
-                            after: behind(after),
-                        },
-                    )
-                    .await;
-                match answer.map(|answer| (Read::of(&answer), answer.response)) {
-                    Some((read, Response::Objects { objects, more })) => {
-                        let last = objects.last().and_then(|(key, _)| key.get());
-                        let count = objects.len();
-                        pull.objects(question, count, last, more, SteadyTime::now().as_millis());
-                        match self.store(objects, read, until).await {
-                            Some(bytes) => {
-                                self.count(bytes);
-                                (0..count).for_each(|_| {
-                                    pull.stored(question, SteadyTime::now().as_millis())
-                                });
-                            }
-                            None => pull.refused(question, SteadyTime::now().as_millis()),
-                        }
-                    }
-                    _ => pull.refused(question, SteadyTime::now().as_millis()),
+                let after = after.as_ref().map(WireKey::from);
+                let request = Request::PageOfObjects { partition, after };
+                let Some(frame) = self.send_request(from, request).await else {
+                    return pull.refused(request_id, now_ms());
+                };
+                let sender_state = SenderState::of(&frame);
+                let Response::Objects { objects, more } = frame.response else {
+                    return pull.refused(request_id, now_ms());
+                };
+
+                let last = objects.last().and_then(|(key, _)| key.get());
+                let count = objects.len();
+                pull.objects(request_id, count, last, more, now_ms());
+
+                let Some(bytes) = self.store(objects, sender_state, cancel).await else {
+                    return pull.refused(request_id, now_ms());
+                };
+                self.count_received(bytes);
+                for _ in 0..count {
+                    pull.stored(request_id, now_ms());
                 }
             }
             Effect::AskDigests {
                 from,
-                question,
+                question: request_id,
                 after,
             } => {
-                match self
-                    .ask(
-                        from,
-                        Request::PageOfDigests {
-                            partition,
-                            after: behind(after),
-                        },
-                    )
+                let after = after.as_ref().map(WireKey::from);
+                let request = Request::PageOfDigests { partition, after };
+                let response = self
+                    .send_request(from, request)
                     .await
-                {
-                    Some(ResponseFrame {
-                        response: Response::Digests { digests, more },
-                        ..
-                    }) => {
-                        let last = digests.last().and_then(|(key, _)| key.get());
-                        match self.differing(digests).await {
-                            Ok(keys) => pull.digests(
-                                question,
-                                keys,
-                                last,
-                                more,
-                                SteadyTime::now().as_millis(),
-                            ),
-                            Err(_) => pull.refused(question, SteadyTime::now().as_millis()),
-                        }
-                    }
-                    _ => pull.refused(question, SteadyTime::now().as_millis()),
+                    .map(|frame| frame.response);
+                let Some(Response::Digests { digests, more }) = response else {
+                    return pull.refused(request_id, now_ms());
+                };
+
+                let last = digests.last().and_then(|(key, _)| key.get());
+                match self.differing_keys(digests).await {
+                    Ok(keys) => pull.digests(request_id, keys, last, more, now_ms()),
+                    Err(_) => pull.refused(request_id, now_ms()),
                 }
             }
             Effect::AskThese {
                 from,
-                question,
+                question: request_id,
                 keys,
-            } => match self.fetch(from, &keys, until).await {
+            } => match self.fetch(from, &keys, cancel).await {
                 Some(bytes) => {
-                    self.count(bytes);
-                    pull.objects(question, 0, None, false, SteadyTime::now().as_millis());
+                    self.count_received(bytes);
+                    pull.objects(request_id, 0, None, false, now_ms());
                 }
-                None => pull.refused(question, SteadyTime::now().as_millis()),
+                None => pull.refused(request_id, now_ms()),
             },
             Effect::Merged { .. } => {}
         }
     }
 
-    /// Each key may cost a disk read, which must not hold up a thread that serves requests.
-    async fn differing(&self, digests: Vec<(WireKey, u64)>) -> Result<Vec<IndexKey>, NodeError> {
+    /// Returns the keys that this node does not hold with these fingerprints. It uses a blocking
+    /// thread, because each key may cost a disk read.
+    async fn differing_keys(
+        &self,
+        digests: Vec<(WireKey, u64)>,
+    ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
         let differs =
             move |(key, theirs): (WireKey, u64)| key.get().filter(|key| !store.holds(key, theirs));
@@ -329,8 +322,10 @@ impl Transfer {
         .await
     }
 
-    pub(super) fn count(&self, bytes: u64) {
-        self.handoff.handed_off.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn count_received(&self, bytes: u64) {
+        self.handoff
+            .received_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Fetches these keys in as many pages as needed. Each page is durable before the next is
@@ -340,55 +335,62 @@ impl Transfer {
         &self,
         from: NodeId,
         keys: &[IndexKey],
-        until: &watch::Receiver<()>,
+        cancel: &watch::Receiver<()>,
     ) -> Option<u64> {
-        let mut left = keys;
+        let mut remaining = keys;
         let mut bytes = 0;
         loop {
             let request = Request::These {
                 partition: self.partition,
-                keys: left.iter().map(WireKey::from).collect(),
+                keys: remaining.iter().map(WireKey::from).collect(),
             };
-            let answer = self.ask(from, request).await?;
-            let read = Read::of(&answer);
-            let Response::Objects { objects, more } = answer.response else {
+            let frame = self.send_request(from, request).await?;
+            let sender_state = SenderState::of(&frame);
+            let Response::Objects { objects, more } = frame.response else {
                 return None;
             };
+
             let last = objects.last().and_then(|(key, _)| key.get());
-            bytes += self.store(objects, read, until).await?;
-            let at = last.and_then(|last| left.iter().position(|key| *key == last));
-            match at
-                .and_then(|at| left.get(at + 1..))
-                .filter(|rest| more && !rest.is_empty())
-            {
-                Some(_) if until.has_changed().is_err() => return None,
-                Some(rest) => left = rest,
-                None => return Some(bytes),
+            bytes += self.store(objects, sender_state, cancel).await?;
+
+            let last_at = last.and_then(|last| remaining.iter().position(|key| *key == last));
+            match last_at.and_then(|at| remaining.get(at + 1..)) {
+                Some(rest) if more && !rest.is_empty() => remaining = rest,
+                _ => return Some(bytes),
+            }
+            if cancel.has_changed().is_err() {
+                return None;
             }
         }
     }
 
-    /// Fails at once if the node was recently silent. Otherwise every partition would wait for its
-    /// own timeout.
-    pub(super) async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
+    /// Sends a request to a source. It fails at once if that node was recently silent, because
+    /// otherwise every partition would wait for its own timeout.
+    pub(super) async fn send_request(
+        &self,
+        from: NodeId,
+        request: Request,
+    ) -> Option<ResponseFrame> {
         if self.handoff.cluster.is_silent(from) {
             return None;
         }
+
         let body = self
             .handoff
             .keys
-            .question(&self.view, self.partition, PAGE_MS, request);
-        let answer = self
+            .encode_request(&self.view, self.partition, PAGE_MS, request);
+        let frame = self
             .handoff
             .cluster
             .ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS))
             .await
             .ok()?;
-        // Raise the purge stamp before anything is minted for a purged key.
+
+        // The purge stamp must be raised before anything is minted for a purged key.
         self.handoff
             .store
-            .raise_purged(self.partition, answer.purged);
-        Some(answer)
+            .raise_purged(self.partition, frame.purged);
+        Some(frame)
     }
 
     /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None`
@@ -396,24 +398,24 @@ impl Transfer {
     async fn store(
         &self,
         objects: Vec<(WireKey, Sealed)>,
-        read: Read,
-        until: &watch::Receiver<()>,
+        sender_state: SenderState,
+        cancel: &watch::Receiver<()>,
     ) -> Option<u64> {
         let began = time::mono();
         let bytes: u64 = objects.iter().map(|(_, object)| object.len() as u64).sum();
 
         // Retry while the store is busy, so that the page need not be fetched again.
-        let mut left = VecDeque::from(objects);
+        let mut remaining = VecDeque::from(objects);
         let mut pendings = Vec::new();
-        while !left.is_empty() {
+        while !remaining.is_empty() {
             let this = self.clone();
-            let merge = move || Ok((this.merge(&mut left, read), left));
+            let merge = move || Ok((this.merge(&mut remaining, sender_state), remaining));
             let (submitted, rest) = worker::block("merging a partition", merge).await.ok()?;
             pendings.extend(submitted?);
 
-            left = rest;
-            if !left.is_empty() {
-                until.has_changed().ok()?;
+            remaining = rest;
+            if !remaining.is_empty() {
+                cancel.has_changed().ok()?;
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
         }
@@ -425,26 +427,28 @@ impl Transfer {
         Some(bytes)
     }
 
-    /// Takes objects from the front until the store is busy. Returns the writes to wait for, or
-    /// `None` on failure. Blocks.
-    fn merge(&self, objects: &mut VecDeque<(WireKey, Sealed)>, read: Read) -> Option<Vec<Pending>> {
+    /// Merges objects from the front of the queue until the store is busy. Returns the writes to
+    /// wait for, or `None` on failure. Blocks.
+    fn merge(
+        &self,
+        objects: &mut VecDeque<(WireKey, Sealed)>,
+        sender_state: SenderState,
+    ) -> Option<Vec<Pending>> {
         let mut pendings = Vec::new();
         while let Some((key, object)) = objects.front() {
             let key = key.get().filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // A response may come after the bucket was removed or the key given up. Nothing would
-            // remove that copy.
+            // A response may arrive after the bucket was removed or the key was dropped. Such an
+            // object is skipped, because nothing would remove that copy.
             if let Some(bucket) = view.bucket(key.bucket())
-                && !super::may_give_up(&view, self.handoff.cluster.who.node, &key)
+                && !super::may_drop_key(&view, self.handoff.cluster.who.node, &key)
             {
                 let mut object = object.open(&key).ok()?;
-                object.rebase(read.steady_ms, SteadyTime::now().as_millis());
-                match self
-                    .handoff
-                    .store
-                    .merge(&key, &object, bucket.kind, read.floor)
-                {
+                object.rebase(sender_state.steady_ms, SteadyTime::now().as_millis());
+
+                let store = &self.handoff.store;
+                match store.merge(&key, &object, bucket.kind, sender_state.floor) {
                     Err(StoreError::Busy) => break,
                     merged => pendings.extend(merged.ok()?),
                 }
@@ -457,6 +461,6 @@ impl Transfer {
 
 /// Waits until the rate limit of handoff allows these bytes.
 pub(super) async fn limit_rate(bytes: u64, began: Instant) {
-    let least = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
-    tokio::time::sleep(least.saturating_sub(began.elapsed())).await;
+    let duration_min = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
+    tokio::time::sleep(duration_min.saturating_sub(began.elapsed())).await;
 }

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cleanup::Job;
+use crate::cleanup::CleanupJob;
 use crate::handoff::Handoff;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
@@ -19,20 +19,22 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Decision, StoreError};
 
-/// A page of large objects stays in the block cache until its keys are removed.
+/// The most bytes of objects behind one page of keys. With this limit, large objects stay in the
+/// block cache until their keys are removed.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// The wait after a part of a removed bucket could not be read.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The buckets that existed at one moment.
 #[derive(Clone)]
-struct Buckets {
+struct BucketSnapshot {
     existing: BTreeSet<BucketId>,
     next: u32,
 }
 
-impl Buckets {
-    /// A bucket with a higher id is newer than this list.
+impl BucketSnapshot {
+    /// Whether the bucket was removed before this snapshot. A bucket whose number is `next` or
+    /// higher is newer than the snapshot.
     fn is_removed(&self, bucket: BucketId) -> bool {
         bucket::number_of(bucket) < self.next && !self.existing.contains(&bucket)
     }
@@ -43,7 +45,8 @@ impl Buckets {
 }
 
 impl Handoff {
-    /// The next keys of a bucket in a partition, including damaged ones. Empty at the end.
+    /// Returns the next keys of a bucket in a partition, including damaged ones. The page is empty
+    /// at the end.
     pub(super) async fn page_of_keys(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -74,19 +77,19 @@ impl Handoff {
         page.await
     }
 
-    /// Durably removes the keys that pass the test at the time of their update. They share one
-    /// sync. Returns their number.
+    /// Durably removes each key for which `should_remove` holds at the time of its update. The
+    /// removals share one sync. Returns the number of removed keys.
     pub(crate) async fn remove_keys(
         &self,
         mut keys: Vec<IndexKey>,
-        test: impl Fn(&IndexKey, &Object) -> bool + Send + Sync + 'static,
+        should_remove: impl Fn(&IndexKey, &Object) -> bool + Send + Sync + 'static,
     ) -> Result<usize, NodeError> {
-        let test = Arc::new(test);
+        let should_remove = Arc::new(should_remove);
         let mut removed = 0;
 
         loop {
             let store = Arc::clone(&self.store);
-            let test = Arc::clone(&test);
+            let should_remove = Arc::clone(&should_remove);
             let submit = self
                 .budget
                 .run_now(Priority::Urgent, "removing keys", move || {
@@ -94,15 +97,11 @@ impl Handoff {
                         let mut pendings = Vec::new();
                         let mut busy = Vec::new();
                         for key in keys {
-                            let goes =
-                                |held: Option<&Object>| held.is_some_and(|held| test(&key, held));
-                            match store.update(&key, |held, _| {
-                                if goes(held) {
-                                    Decision::Remove(())
-                                } else {
-                                    Decision::Leave(())
-                                }
-                            }) {
+                            let updated = store.update(&key, |held, _| match held {
+                                Some(held) if should_remove(&key, held) => Decision::Remove(()),
+                                _ => Decision::Leave(()),
+                            });
+                            match updated {
                                 Err(StoreError::Busy) => busy.push(key),
                                 updated => pendings.extend(updated?.0),
                             }
@@ -138,22 +137,23 @@ impl Handoff {
     }
 
     async fn keep_removing_buckets(self: &Arc<Self>) {
-        let mut moved = self.control.watch_index();
+        let mut index_changes = self.control.watch_index();
         let mut finished = None;
 
         loop {
             let state = self.control.state();
             let existing = state.buckets.values().map(|bucket| bucket.id).collect();
-            let buckets = Arc::new(Buckets {
+            let buckets = Arc::new(BucketSnapshot {
                 existing,
                 next: state.next_bucket,
             });
             if finished == Some(buckets.removed_count()) {
-                let _never_closed = moved.changed().await;
+                let _never_closed = index_changes.changed().await;
                 continue;
             }
 
-            // Writes that the index takes after the pass would stay until the next one.
+            // The pass waits for the index first. Writes that reach the index after the pass would
+            // stay until the next one.
             let keys = self.keys.clone();
             let mut outcome =
                 worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
@@ -163,12 +163,12 @@ impl Handoff {
 
             match outcome {
                 Ok(()) => {
-                    self.cleanup_failures.clear(Job::RemovedBuckets);
+                    self.cleanup_failures.clear(CleanupJob::RemovedBuckets);
                     finished = Some(buckets.removed_count());
                 }
                 Err(error) => {
                     self.cleanup_failures
-                        .record(Job::RemovedBuckets, SteadyTime::now());
+                        .record(CleanupJob::RemovedBuckets, SteadyTime::now());
                     tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
@@ -179,7 +179,7 @@ impl Handoff {
     async fn remove_buckets(
         &self,
         partition: PartitionId,
-        buckets: &Arc<Buckets>,
+        buckets: &Arc<BucketSnapshot>,
     ) -> Result<(), NodeError> {
         let mut cursor = None;
         loop {
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_bucket_or_log_that_is_newer_than_the_list_is_not_removed() {
-        let buckets = Buckets {
+        let buckets = BucketSnapshot {
             existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(),
             next: 5,
         };

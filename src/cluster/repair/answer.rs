@@ -20,7 +20,7 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// A page ends after scanning this many bytes, about 20,000 small keys.
+/// A page ends after scanning this many bytes, which is about 20,000 small keys.
 const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// On a slow disk, a page ends after this time instead.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
@@ -36,26 +36,26 @@ pub(super) struct DigestScan {
 
 /// The first page of results of a [`DigestScan`].
 #[derive(Clone, Default)]
-pub(super) struct Page {
+pub(super) struct DigestPage {
     pub digests: Vec<(IndexKey, u64)>,
     /// The last visited key with its fingerprint, if the page ends before the range does.
     pub cursor: Option<(IndexKey, u64)>,
 }
 
-impl Page {
+impl DigestPage {
     pub fn checksum(&self) -> u64 {
         self.digests.iter().fold(0, |sum, (key, digest)| {
             sum.wrapping_add(merkle::entry(key.as_bytes(), *digest))
         })
     }
 
-    /// Sends the cursor as the last digest, because a peer resumes after the last key of a
-    /// response.
+    /// Builds the response. The cursor is sent as the last digest, because a peer resumes after the
+    /// last key of a response.
     fn into_response(self) -> Response {
-        let unlisted_cursor = self
-            .cursor
-            .as_ref()
-            .filter(|cursor| self.digests.last() != Some(*cursor));
+        let unlisted_cursor = match &self.cursor {
+            Some(cursor) if self.digests.last() != Some(cursor) => Some(cursor),
+            _ => None,
+        };
         let digests = self
             .digests
             .iter()
@@ -95,15 +95,17 @@ impl Repair {
         Response::Roots(partitions.iter().map(root).collect())
     }
 
+    /// Responds with the Merkle trees of the buckets that both nodes own in this partition.
     pub async fn handle_trees(
         &self,
         view: &View,
         peer: NodeId,
         partition: PartitionId,
     ) -> Response {
-        self.trees(view, peer, partition)
-            .await
-            .map_or(Response::Refused(Why::NotYet), Response::Trees)
+        match self.trees(view, peer, partition).await {
+            Some(trees) => Response::Trees(trees),
+            None => Response::Refused(Why::NotYet),
+        }
     }
 
     /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range
@@ -115,24 +117,20 @@ impl Repair {
         partition: PartitionId,
         range: RangeSum,
     ) -> Response {
-        match self
-            .page_for_peer(
-                view,
-                peer,
-                partition,
-                range.scope,
-                [range.after, range.until],
-            )
-            .await
-        {
+        let bounds = [range.after, range.until];
+        let page = self
+            .page_for_peer(view, peer, partition, range.scope, bounds)
+            .await;
+
+        match page {
             Ok(page) if page.cursor.is_none() && page.checksum() == range.sum => Response::Received,
             Ok(page) => page.into_response(),
             Err(error) => into_peer_response(Err(error)),
         }
     }
 
-    /// The fingerprints of the newest versions of these keys. Reporting a version that is not
-    /// durable yet is safe: at worst it delays the comparison.
+    /// Responds with the fingerprints of the newest versions of these keys. Reporting a version
+    /// that is not durable yet is safe: at worst it delays the comparison.
     pub async fn handle_digests_by_key(
         &self,
         view: &View,
@@ -154,6 +152,7 @@ impl Repair {
         if !self.handoff.may_be_source(view, partition) {
             return Err(PeerError::NotReady);
         }
+
         let parsed = keys
             .iter()
             .map(WireKey::get)
@@ -172,8 +171,8 @@ impl Repair {
         })
     }
 
-    /// The fingerprints of the newest local versions. Each key may cost a disk read, so this uses a
-    /// blocking thread.
+    /// Returns the fingerprints of the newest local versions. Each key may cost a disk read, so
+    /// this uses a blocking thread.
     pub(super) async fn fingerprints(
         &self,
         keys: Vec<IndexKey>,
@@ -190,7 +189,7 @@ impl Repair {
         .await
     }
 
-    /// The current trees of the buckets that both nodes own.
+    /// Returns the current trees of the buckets that both nodes own.
     pub(super) async fn trees(
         &self,
         view: &View,
@@ -204,7 +203,7 @@ impl Repair {
             .read(partition, |summary| summary.trees(is_shared))
     }
 
-    /// Limits a scope to the buckets that both nodes own. `None` if the partition cannot be
+    /// Limits a scope to the buckets that both nodes own. Returns `None` if the partition cannot be
     /// compared.
     pub(super) fn shared_scope(
         &self,
@@ -225,27 +224,27 @@ impl Repair {
         partition: PartitionId,
         scope: Scope,
         bounds: [Option<WireKey>; 2],
-    ) -> Result<Page, PeerError> {
+    ) -> Result<DigestPage, PeerError> {
         let [after, until] = bounds.map(|bound| {
             bound
                 .map(|key| key.get().ok_or(PeerError::MalformedKey))
                 .transpose()
         });
-        // A peer that is about to own a bucket refills its gaps in it too. An empty page would tell
-        // it that nothing is lost.
+
+        // The scope includes buckets that the peer is about to own, because it refills its gaps in
+        // those too. It would conclude from an empty page that nothing is lost.
         let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
         let is_given = |id: &BucketId| {
             view.bucket(*id)
-                .is_some_and(|it| assignment.gives(me, peer, it.numbers))
+                .is_some_and(|bucket| assignment.gives(me, peer, bucket.numbers))
         };
         let buckets = scope.buckets.iter().copied().filter(is_given).collect();
-        let scope = Scope {
-            buckets,
-            ..self
-                .shared_scope(view, peer, partition, scope)
-                .ok_or(PeerError::NotReady)?
-        };
-        let search = DigestScan {
+        let shared = self
+            .shared_scope(view, peer, partition, scope)
+            .ok_or(PeerError::NotReady)?;
+        let scope = Scope { buckets, ..shared };
+
+        let scan = DigestScan {
             partition,
             scope,
             after: after?,
@@ -259,36 +258,36 @@ impl Repair {
             .run_now(
                 Priority::Urgent,
                 "searching for differing keys",
-                move || this.read_page(&search),
+                move || this.read_page(&scan),
             )
             .await?)
     }
 
     /// Scans one page of digests from the store. Blocks on disk reads.
-    pub(super) fn read_page(&self, search: &DigestScan) -> Result<Page, NodeError> {
+    pub(super) fn read_page(&self, scan: &DigestScan) -> Result<DigestPage, NodeError> {
         let began = time::mono();
-        let until = search.until.as_ref().map(IndexKey::as_bytes);
-        let mut page = Page::default();
+        let until = scan.until.as_ref().map(IndexKey::as_bytes);
+        let mut page = DigestPage::default();
         let mut bytes = 0;
         let mut has_ended = false;
 
-        for bucket in &search.scope.buckets {
-            // A peer would take the lost keys for absent ones.
-            let bounds = [search.after.as_ref(), search.until.as_ref()];
+        for bucket in &scan.scope.buckets {
+            // A range with a gap is refused, because a peer would treat the lost keys as absent.
+            let bounds = [scan.after.as_ref(), scan.until.as_ref()];
             if self
                 .store
                 .gaps()
-                .affects(search.partition, *bucket, search.scope.leaves, bounds)
+                .affects(scan.partition, *bucket, scan.scope.leaves, bounds)
             {
                 return Err(NodeError::Corrupt {
-                    detail: format!("a part of partition {} is lost", search.partition),
+                    detail: format!("a part of partition {} is lost", scan.partition),
                 });
             }
 
             let scanned = self.store.scan_keys(
-                search.partition,
+                scan.partition,
                 *bucket,
-                search.after.as_ref(),
+                scan.after.as_ref(),
                 &mut |stored| {
                     has_ended = until.is_some_and(|until| stored.key > until);
                     if has_ended {
@@ -296,7 +295,7 @@ impl Repair {
                     }
 
                     bytes += stored.key.len() + stored.sealed.len();
-                    if search.scope.leaves.has(stored.key) {
+                    if scan.scope.leaves.has(stored.key) {
                         page.digests
                             .push((IndexKey::of_record(stored.key), stored.fingerprint()?));
                     }
@@ -315,7 +314,7 @@ impl Repair {
                     })
                 },
             );
-            scanned.inspect_err(|_| self.scrubber.request(search.partition))?;
+            scanned.inspect_err(|_| self.scrubber.request(scan.partition))?;
             if has_ended {
                 break;
             }

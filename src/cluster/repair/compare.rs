@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
 use crate::handoff::pull::Transfer;
-use crate::repair::answer::{DigestScan, Page};
-use crate::repair::{Repair, count, note};
+use crate::repair::answer::{DigestPage, DigestScan};
+use crate::repair::{Repair, count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
@@ -21,32 +21,33 @@ use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_store::partition::skip_damaged;
 
-/// Attempts per request, so that one lost message does not restart a comparison.
-const TRIES: usize = 3;
+/// The most attempts per request, so that one lost message does not restart a comparison.
+const ATTEMPTS_MAX: usize = 3;
 
-pub(super) struct Comparing {
+/// One comparison of a partition with the copy of the owner `other`.
+pub(super) struct Comparison {
     repair: Arc<Repair>,
     /// The peer answers only while the partition's epoch matches this view.
     view: Arc<View>,
     other: NodeId,
     partition: PartitionId,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Comparing {
+impl Comparison {
     pub(super) fn new(
         repair: &Arc<Repair>,
         view: &Arc<View>,
         other: NodeId,
         partition: PartitionId,
-        turns: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
     ) -> Self {
         Self {
             repair: repair.clone(),
             view: Arc::clone(view),
             other,
             partition,
-            turns,
+            permits,
         }
     }
 
@@ -54,17 +55,18 @@ impl Comparing {
         let mut core = Compare::begin(mode, SteadyTime::now().as_millis());
         while !core.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = core.poll_effect() {
-                // Take a turn per step, so that a waiting comparison blocks no other. The semaphore
-                // is never closed.
-                let _turn = self.turns.acquire().await;
+                // The permit is held for one step only, so that a waiting comparison blocks no
+                // other. The semaphore is never closed.
+                let _permit = self.permits.acquire().await;
                 self.perform(&mut core, effect).await;
             } else {
-                let rest = SteadyTime::from_millis(core.poll_timeout()).remaining();
-                tokio::time::sleep(rest).await;
+                let timeout = SteadyTime::from_millis(core.poll_timeout()).remaining();
+                tokio::time::sleep(timeout).await;
                 core.handle_timeout(SteadyTime::now().as_millis());
             }
         }
-        note(
+
+        record_comparison(
             &self.repair,
             self.other,
             self.partition,
@@ -74,43 +76,57 @@ impl Comparing {
     }
 
     async fn perform(&self, core: &mut Compare<IndexKey>, effect: Effect<IndexKey>) {
+        let now_ms = || SteadyTime::now().as_millis();
+
         match effect {
-            Effect::AskLeaves { question } => match self.differing_leaves().await {
-                Some(leaves) => core.leaves(question, leaves, SteadyTime::now().as_millis()),
-                None => core.refused(question),
+            Effect::AskLeaves {
+                question: request_id,
+            } => match self.differing_leaves().await {
+                Some(leaves) => core.leaves(request_id, leaves, now_ms()),
+                None => core.refused(request_id),
             },
             Effect::AskDigests {
-                question,
+                question: request_id,
                 scope,
                 after,
             } => match self.digests(scope, after).await {
-                Some((mine, theirs, last)) => {
-                    core.digests(question, mine, theirs, last, SteadyTime::now().as_millis())
+                Some((local, remote, last)) => {
+                    core.digests(request_id, local, remote, last, now_ms())
                 }
-                None => core.refused(question),
+                None => core.refused(request_id),
             },
-            Effect::LookAgain { question, keys } => match self.look_again(&keys).await {
-                Some(now) => core.looked_again(question, &now, SteadyTime::now().as_millis()),
-                None => core.refused(question),
+            Effect::LookAgain {
+                question: request_id,
+                keys,
+            } => match self.recheck_keys(&keys).await {
+                Some(pairs) => core.looked_again(request_id, &pairs, now_ms()),
+                None => core.refused(request_id),
             },
-            Effect::Bring { question, keys } => match self.bring(&keys).await {
-                Some(changed) => core.brought(question, changed, SteadyTime::now().as_millis()),
-                None => core.refused(question),
+            Effect::Bring {
+                question: request_id,
+                keys,
+            } => match self.pull_keys(&keys).await {
+                Some(changed) => core.brought(request_id, changed, now_ms()),
+                None => core.refused(request_id),
             },
-            Effect::Send { question, keys } => match self.send(&keys).await {
-                Some(sent) => core.sent(question, sent, SteadyTime::now().as_millis()),
-                None => core.refused(question),
+            Effect::Send {
+                question: request_id,
+                keys,
+            } => match self.send(&keys).await {
+                Some(sent) => core.sent(request_id, sent, now_ms()),
+                None => core.refused(request_id),
             },
         }
     }
 
-    async fn ask(&self, request: Request) -> Option<Response> {
+    async fn send_request(&self, request: Request) -> Option<Response> {
         let body = self
             .repair
             .keys
-            .question(&self.view, self.partition, ANSWER_MS, request);
-        for _ in 0..TRIES {
-            let answer = self
+            .encode_request(&self.view, self.partition, ANSWER_MS, request);
+
+        for _ in 0..ATTEMPTS_MAX {
+            let result = self
                 .repair
                 .cluster
                 .ask(
@@ -120,8 +136,8 @@ impl Comparing {
                     Duration::from_millis(ANSWER_MS),
                 )
                 .await;
-            match answer {
-                Ok(answer) => return Some(answer.response),
+            match result {
+                Ok(frame) => return Some(frame.response),
                 Err(NotAnswered::Silent) => {}
                 Err(NotAnswered::NotSent) => return None,
             }
@@ -131,15 +147,16 @@ impl Comparing {
 
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
-        let mine = self.repair.trees(&self.view, self.other, partition);
+        let local = self.repair.trees(&self.view, self.other, partition);
 
-        let Response::Trees(theirs) = self.ask(Request::Trees { partition }).await? else {
+        let Response::Trees(remote) = self.send_request(Request::Trees { partition }).await? else {
             return None;
         };
-        Some(Difference::between(&mine.await?, &theirs))
+        Some(Difference::between(&local.await?, &remote))
     }
 
-    /// Both nodes' fingerprints of the same range, and its last key if more may follow.
+    /// Returns both nodes' fingerprints of the same range, and the range's last key if more may
+    /// follow.
     async fn digests(
         &self,
         scope: Scope,
@@ -155,66 +172,70 @@ impl Comparing {
             .lock()
             .searching(self.other, partition, SteadyTime::now().as_millis());
 
-        let search = DigestScan {
+        let scan = DigestScan {
             partition,
             scope: scope.clone(),
             after: after.clone(),
             until: None,
         };
         let repair = Arc::clone(&self.repair);
-        let read = move || {
-            repair
-                .keys
-                .wait_for_whole_index()
-                .and_then(|()| repair.read_page(&search))
+        let read_page = move || {
+            repair.keys.wait_for_whole_index()?;
+            repair.read_page(&scan)
         };
-        let mut mine = self
+        let mut local = self
             .repair
             .budget
-            .run(Priority::Urgent, "searching for differing keys", read)
+            .run(Priority::Urgent, "searching for differing keys", read_page)
             .await
             .ok()?;
 
         let from = after.as_ref().map(WireKey::from);
-        let until = mine.cursor.as_ref().map(|(key, _)| WireKey::from(key));
+        let until = local.cursor.as_ref().map(|(key, _)| WireKey::from(key));
         let range = Box::new(RangeSum {
             scope,
             after: from,
             until,
-            sum: mine.checksum(),
+            sum: local.checksum(),
         });
-        let response = self.ask(Request::Range { partition, range }).await?;
-        let mut theirs = if response == Response::Received {
-            mine.clone()
+
+        let response = self
+            .send_request(Request::Range { partition, range })
+            .await?;
+        let mut remote = if response == Response::Received {
+            local.clone()
         } else {
-            self.page_of(response, leaves, after)?
+            self.parse_page(response, leaves, after)?
         };
 
-        // Either side may have reached its limit first.
-        let last = mine
+        // Either side may have reached its page limit first, so both pages are cut at the earlier
+        // cursor.
+        let last = local
             .cursor
             .into_iter()
-            .chain(theirs.cursor)
+            .chain(remote.cursor)
             .map(|(key, _)| key)
             .min();
-        for digests in [&mut mine.digests, &mut theirs.digests] {
+        for digests in [&mut local.digests, &mut remote.digests] {
             digests.retain(|(key, _)| last.as_ref().is_none_or(|last| key <= last));
         }
-        Some((mine.digests, theirs.digests, last))
+        Some((local.digests, remote.digests, last))
     }
 
-    fn page_of(&self, response: Response, leaves: Leaves, after: Option<IndexKey>) -> Option<Page> {
+    fn parse_page(
+        &self,
+        response: Response,
+        leaves: Leaves,
+        after: Option<IndexKey>,
+    ) -> Option<DigestPage> {
         let Response::Digests { digests, more } = response else {
             return None;
         };
-        let mut digests = self.read(digests)?;
+        let mut digests = self.parse_digests(digests)?;
 
         // The keys must ascend from `after`, or paging might never end.
-        if !after
-            .iter()
-            .chain(digests.iter().map(|(key, _)| key))
-            .is_sorted_by(|one, next| one < next)
-        {
+        let keys = after.iter().chain(digests.iter().map(|(key, _)| key));
+        if !keys.is_sorted_by(|previous, next| previous < next) {
             return None;
         }
 
@@ -224,92 +245,92 @@ impl Comparing {
             None
         };
         digests.retain(|(key, _)| leaves.has(key.as_bytes()));
-        Some(Page { digests, cursor })
+        Some(DigestPage { digests, cursor })
     }
 
-    fn read(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
-        let read = |(key, digest): (WireKey, u64)| {
-            Some((
-                key.get().filter(|key| key.partition() == self.partition)?,
-                digest,
-            ))
+    /// Parses the keys of a response. Returns `None` if one is malformed or in another partition.
+    fn parse_digests(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
+        let parse = |(key, digest): (WireKey, u64)| {
+            let key = key.get()?;
+            (key.partition() == self.partition).then_some((key, digest))
         };
-        digests.into_iter().map(read).collect()
+        digests.into_iter().map(parse).collect()
     }
 
-    async fn look_again(&self, keys: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
-        let mut now = BTreeMap::new();
-        for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
+    /// Reads the fingerprints of these keys again on both nodes.
+    async fn recheck_keys(&self, keys: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
+        let mut pairs = BTreeMap::new();
+        for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let request = Request::DigestsOf {
                 partition: self.partition,
-                keys: some.iter().map(WireKey::from).collect(),
+                keys: chunk.iter().map(WireKey::from).collect(),
             };
-            let Response::Digests { digests, .. } = self.ask(request).await? else {
+            let Response::Digests { digests, .. } = self.send_request(request).await? else {
                 return None;
             };
-            let theirs: BTreeMap<IndexKey, u64> = self.read(digests)?.into_iter().collect();
-            for (key, mine) in some
-                .iter()
-                .zip(self.repair.fingerprints(some.to_vec()).await.ok()?)
-            {
-                now.insert(
-                    key.clone(),
-                    Pair {
-                        mine: mine.ok()?,
-                        theirs: theirs.get(key).copied(),
-                    },
-                );
+            let remote: BTreeMap<IndexKey, u64> =
+                self.parse_digests(digests)?.into_iter().collect();
+
+            let fingerprints = self.repair.fingerprints(chunk.to_vec()).await.ok()?;
+            for (key, local) in chunk.iter().zip(fingerprints) {
+                let pair = Pair {
+                    mine: local.ok()?,
+                    theirs: remote.get(key).copied(),
+                };
+                pairs.insert(key.clone(), pair);
             }
         }
-        Some(now)
+        Some(pairs)
     }
 
-    /// A damaged object has none, so that it does not stop the repair of the other keys.
+    /// Returns the local fingerprints of these keys. A damaged object has none, so that it does not
+    /// stop the repair of the other keys.
     async fn readable_fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Option<u64>>> {
         self.repair
             .fingerprints(keys)
             .await
             .ok()?
             .into_iter()
-            .map(|read| skip_damaged(read).ok())
+            .map(|fingerprint| skip_damaged(fingerprint).ok())
             .collect()
     }
 
-    /// Merges the peer's copies of these keys. Returns how many changed here.
-    async fn bring(&self, keys: &[IndexKey]) -> Option<usize> {
+    /// Merges the peer's copies of these keys. Returns how many keys changed on this node.
+    async fn pull_keys(&self, keys: &[IndexKey]) -> Option<usize> {
         let counts = &self.repair.counts;
         // Nothing cancels this fetch.
-        let (_goes_on, until) = watch::channel(());
+        let (_cancel_guard, cancel) = watch::channel(());
         let transfer = Transfer::new(&self.repair.handoff, &self.view, self.partition);
-        let mut changed = 0;
-        for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
-            let before = self.readable_fingerprints(some.to_vec()).await?;
-            let bytes = transfer.fetch(self.other, some, &until).await?;
-            let after = self.readable_fingerprints(some.to_vec()).await?;
 
-            let now = before
+        let mut changed = 0;
+        for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
+            let before = self.readable_fingerprints(chunk.to_vec()).await?;
+            let bytes = transfer.fetch(self.other, chunk, &cancel).await?;
+            let after = self.readable_fingerprints(chunk.to_vec()).await?;
+
+            let changed_in_chunk = before
                 .iter()
                 .zip(&after)
                 .filter(|(before, after)| before != after)
                 .count();
-            count(&counts.brought, now);
+            count(&counts.brought, changed_in_chunk);
             counts.bytes.fetch_add(bytes, Ordering::Relaxed);
-            changed += now;
+            changed += changed_in_chunk;
         }
         Some(changed)
     }
 
-    /// Has the peer merge the keys that still differ.
+    /// Sends the peer the keys that still differ, and returns their number.
     async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
         let counts = &self.repair.counts;
-        let mine = self
+        let local = self
             .readable_fingerprints(keys.iter().map(|(key, _)| key.clone()).collect())
             .await?;
         let differing: Vec<_> = keys
             .iter()
-            .zip(mine)
-            .filter_map(|((key, theirs), mine)| (mine != *theirs).then_some(key))
+            .zip(local)
+            .filter_map(|((key, remote), local)| (local != *remote).then_some(key))
             .collect();
 
         let mut done = 0;
@@ -321,12 +342,11 @@ impl Comparing {
                 .copied()
                 .cloned()
                 .collect();
-            let sent = repair
-                .handoff
-                .send_keys(self.other, next)
-                .await
-                .ok()
-                .filter(|it| !it.delivered.contains(&false))?;
+            let sent = repair.handoff.send_keys(self.other, next).await.ok()?;
+            if sent.delivered.contains(&false) {
+                return None;
+            }
+
             count(&counts.sent, sent.delivered.len());
             counts.bytes.fetch_add(sent.bytes, Ordering::Relaxed);
             done += sent.delivered.len();

@@ -14,7 +14,8 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// A search of the largest partitions takes about a minute.
+/// A difference raises the alarm after this time. A search of the largest partitions takes about a
+/// minute.
 const DIFFERS_ALARM_MS: u64 = 5 * 60_000;
 
 impl Subsystem for Repair {
@@ -23,8 +24,9 @@ impl Subsystem for Repair {
         let counts = &self.counts;
         let hints = &self.cluster.hints;
         let summaries = self.store.summaries();
-        let keys = PartitionId::all()
-            .filter_map(|partition| summaries.read(partition, |it| it.totals(|_| true).keys));
+        let keys = PartitionId::all().filter_map(|partition| {
+            summaries.read(partition, |summary| summary.totals(|_| true).keys)
+        });
 
         let own = [
             (
@@ -105,7 +107,8 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
-    /// Only the owner that starts the comparisons knows that a busy partition differs.
+    /// Reports a lasting difference, if this node starts the comparisons of that pair. Only that
+    /// owner knows whether a busy partition differs.
     fn lasting_difference(&self, me: Subject) -> Option<Finding> {
         let mut lasting = self
             .ledger

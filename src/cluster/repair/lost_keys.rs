@@ -23,6 +23,7 @@ const LINKED_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doc
 const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
 
+/// Names the buckets that have gaps, with the advice that fits how their keys can be recovered.
 pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Finding> {
     let affected = state
         .buckets
@@ -61,20 +62,20 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         "Damage on the disk has destroyed {}. All other keys are served.",
         losses.join(", and ")
     );
+
     let has_lost_owner = |gap: &Gap| {
         let owners = &state.layout.assignment(gap.partition()).now.owners;
         owners
             .iter()
             .any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
     };
-    let link = state
-        .site_link()
-        .filter(|link| link.terms.direction.receives());
-    let is_received = link.is_some_and(|link| {
-        restorable
-            .iter()
-            .any(|name| link.terms.buckets.contains(*name))
+    let is_received = state.site_link().is_some_and(|link| {
+        link.terms.direction.receives()
+            && restorable
+                .iter()
+                .any(|name| link.terms.buckets.contains(*name))
     });
+
     let to_do = if has_copies && gaps.iter().any(has_lost_owner) {
         BLOCKED_ADVICE
     } else if has_copies {
@@ -86,6 +87,7 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     } else {
         RESTORE_ADVICE
     };
+
     let buckets = restorable
         .union(&logged)
         .map(|name| ResourceKind::Bucket.named(name));

@@ -30,63 +30,68 @@ pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: Verdict,
-    /// The parts in which it differs from most comparable nodes, or, for data, from another owner.
+    /// The parts in which the node differs from most comparable nodes, or, for data, from another
+    /// owner.
     pub differs_in: Vec<Part>,
-    /// Control commands that another node has applied and this one has not.
+    /// The number of control commands that another node has applied and this one has not.
     pub behind: u64,
-    /// Seconds since its report last changed.
+    /// Seconds since the node's report last changed.
     pub said_s: Option<u64>,
-    /// The last control command that it has applied.
+    /// The index of the last control command that the node has applied.
     pub applied: Option<u64>,
-    /// The last command that its digests cover. Digests are comparable if this is equal.
+    /// The index of the last command that the node's digests cover. The digests of two nodes are
+    /// comparable if this is equal.
     pub digested: Option<u64>,
     /// A digest of the control state.
     pub control: Option<String>,
     pub layout_version: Option<u64>,
     /// A digest of the layout.
     pub layout: Option<String>,
-    /// A digest of the members and of which it sees as up.
+    /// A digest of the members, and of which of them the node sees as up.
     pub members: Option<String>,
-    /// A digest of all the data that it owns. Equal on nodes that own the same partitions.
+    /// A digest of all the data that the node owns. It is equal on nodes that own the same
+    /// partitions and agree.
     pub data: Option<String>,
-    /// Pairs of a partition and another owner that differ.
+    /// The number of the node's copies that differ from another owner's, counted once for each such
+    /// owner.
     pub differing: Option<u32>,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Its partitions that were written to in the last second, or have no Merkle tree yet.
+    /// The number of the node's partitions that were written to in the last second, or have no
+    /// Merkle tree yet.
     pub unsettled: Option<u32>,
-    /// Its estimate of the seconds until all its differences are repaired.
+    /// The node's estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
-    /// Seconds for which the reporting node has failed to compare data with it; null below a
+    /// Seconds for which the reporting node has failed to compare data with this node; null below a
     /// minute. `verdict` ignores this.
     pub uncompared_s: Option<u64>,
-    /// It has the alarm `scrub_failed`.
+    /// Whether the node has the alarm `scrub_failed`.
     #[serde(default)]
     pub scrub_failed: bool,
 }
 
 /// Digests that are cached until the state changes.
 #[derive(Debug)]
-pub(super) struct Digested {
+pub(super) struct ControlDigests {
     state: Arc<State>,
     control: u64,
     layout: u64,
 }
 
-struct NodeDigests {
-    is_there: bool,
-    said_s: Option<u64>,
+struct NodeReport {
+    is_live: bool,
+    age_s: Option<u64>,
     release: String,
     applied: u64,
     layout_version: u64,
     digests: Digests,
 }
 
-pub(super) fn in_hex(digest: u64) -> String {
+pub(super) fn to_hex(digest: u64) -> String {
     format!("{digest:016x}")
 }
 
-fn narrow(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
@@ -100,15 +105,16 @@ impl Repair {
         let (control, layout) = self.digests_of_control(&view);
         let others = partitions.iter().flat_map(|partition| &partition.others);
         let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
+
         Digests {
             applied: view.index,
             control,
             layout,
             members: digest_of_members(&view.state, &self.cluster.live()),
             data: self.digest_of_all(partitions),
-            differing: narrow(differing.len()),
+            differing: saturating_u32(differing.len()),
             oldest_s: differing.into_iter().max(),
-            unsettled: narrow(
+            unsettled: saturating_u32(
                 partitions
                     .iter()
                     .filter(|partition| !partition.settled)
@@ -119,16 +125,16 @@ impl Repair {
     }
 
     fn digests_of_control(&self, view: &View) -> (u64, u64) {
-        let mut digested = self.digested.lock();
-        if let Some(known) = digested
-            .as_ref()
-            .filter(|known| Arc::ptr_eq(&known.state, &view.state))
+        let mut control_digests = self.control_digests.lock();
+        if let Some(known) = &*control_digests
+            && Arc::ptr_eq(&known.state, &view.state)
         {
             return (known.control, known.layout);
         }
+
         let control = agree::digest(&*view.state);
         let layout = agree::digest(&view.state.layout);
-        *digested = Some(Digested {
+        *control_digests = Some(ControlDigests {
             state: Arc::clone(&view.state),
             control,
             layout,
@@ -136,8 +142,8 @@ impl Repair {
         (control, layout)
     }
 
-    /// Estimated seconds until this node's differences are repaired. `None` if there are none, or
-    /// if a differing owner is down.
+    /// Estimates the seconds until this node's differences are repaired. Returns `None` if there
+    /// are none, or if a differing owner is down.
     pub(super) fn heals_s(&self) -> Option<u64> {
         let now = SteadyTime::now();
         let differing: Vec<(PartitionId, NodeId, u64)> = self
@@ -147,10 +153,12 @@ impl Repair {
             .filter_map(|(partition, other, copy)| Some((partition, other, copy.differs_since_ms?)))
             .collect();
         let since_ms = differing.iter().map(|(.., since_ms)| *since_ms).max()?;
+
         let live = self.cluster.live();
         if differing.iter().any(|(_, other, _)| !live.contains(other)) {
             return None;
         }
+
         let view = self.control.view();
         let bytes_of = |partition: &PartitionId| {
             self.totals(&view, *partition)
@@ -167,45 +175,47 @@ impl Repair {
             bytes: partitions.iter().map(bytes_of).sum(),
             since_ms,
         };
+
         let next_round =
             SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
-        Some(
-            backlog
-                .heals_in_ms(now.as_millis(), time::millis(next_round))
-                .div_ceil(1000),
-        )
+        let heals_ms = backlog.heals_in_ms(now.as_millis(), time::millis(next_round));
+        Some(heals_ms.div_ceil(1000))
     }
 
-    /// Compares the reports of all nodes. `mine` is this node's.
-    pub(super) fn nodes_compared(&self, mine: Digests) -> Vec<NodeConvergence> {
+    /// Compares the reports of all nodes. `own` has the digests of this node.
+    pub(super) fn nodes_compared(&self, own: Digests) -> Vec<NodeConvergence> {
         let state = self.control.state();
-        let rows: Vec<(NodeId, &str, Option<NodeDigests>)> = admitted(&state)
-            .map(|(id, name)| (id, name, self.heard_of(id, mine)))
+        let reports: Vec<(NodeId, &str, Option<NodeReport>)> = admitted(&state)
+            .map(|(id, name)| (id, name, self.report_of(id, own)))
             .collect();
-        let said: Vec<Option<NodeClaim<'_>>> = rows
+        let claims: Vec<Option<NodeClaim<'_>>> = reports
             .iter()
-            .map(|(.., heard)| said(heard.as_ref()))
+            .map(|(.., report)| claim_of(report.as_ref()))
             .collect();
-        let judged = agree::judge(&said);
-        rows.iter()
-            .zip(judged)
-            .map(|((id, name, heard), judged)| self.row(*id, name, heard.as_ref(), judged))
+
+        let verdicts = agree::judge(&claims);
+        reports
+            .iter()
+            .zip(verdicts)
+            .map(|((id, name, report), verdict)| {
+                self.node_convergence(*id, name, report.as_ref(), verdict)
+            })
             .collect()
     }
 
-    fn row(
+    fn node_convergence(
         &self,
         id: NodeId,
         name: &str,
-        heard: Option<&NodeDigests>,
-        judged: Judged,
+        report: Option<&NodeReport>,
+        comparison: Judged,
     ) -> NodeConvergence {
-        let digests = heard.map(|heard| heard.digests);
+        let digests = report.map(|report| report.digests);
         let Judged {
             verdict,
             differs_in,
             behind,
-        } = judged;
+        } = comparison;
         let uncompared_ms = self
             .uncompared_since
             .lock()
@@ -218,14 +228,14 @@ impl Repair {
             verdict,
             differs_in,
             behind,
-            said_s: heard.and_then(|heard| heard.said_s),
-            applied: heard.map(|heard| heard.applied),
+            said_s: report.and_then(|report| report.age_s),
+            applied: report.map(|report| report.applied),
             digested: digests.map(|digests| digests.applied),
-            control: digests.map(|digests| in_hex(digests.control)),
-            layout_version: heard.map(|heard| heard.layout_version),
-            layout: digests.map(|digests| in_hex(digests.layout)),
-            members: digests.map(|digests| in_hex(digests.members)),
-            data: digests.and_then(|digests| digests.data).map(in_hex),
+            control: digests.map(|digests| to_hex(digests.control)),
+            layout_version: report.map(|report| report.layout_version),
+            layout: digests.map(|digests| to_hex(digests.layout)),
+            members: digests.map(|digests| to_hex(digests.members)),
+            data: digests.and_then(|digests| digests.data).map(to_hex),
             differing: digests.map(|digests| digests.differing),
             oldest_s: digests.and_then(|digests| digests.oldest_s),
             unsettled: digests.map(|digests| digests.unsettled),
@@ -237,26 +247,27 @@ impl Repair {
         }
     }
 
-    fn heard_of(&self, id: NodeId, mine: Digests) -> Option<NodeDigests> {
+    fn report_of(&self, id: NodeId, own: Digests) -> Option<NodeReport> {
         if id == self.cluster.who.node {
             let view = self.control.view();
-            return Some(NodeDigests {
-                is_there: true,
-                said_s: Some(0),
+            return Some(NodeReport {
+                is_live: true,
+                age_s: Some(0),
                 release: release::own().to_owned(),
                 applied: view.index,
                 layout_version: view.state.layout.version,
-                digests: mine,
+                digests: own,
             });
         }
+
         let peer_status = self.cluster.peer_status();
         let seen = peer_status.get(&id)?;
         let news = seen.news.as_ref()?;
-        Some(NodeDigests {
-            is_there: self.cluster.live().contains(&id),
-            said_s: seen
+        Some(NodeReport {
+            is_live: self.cluster.live().contains(&id),
+            age_s: seen
                 .said_ms
-                .map(|said_ms| SteadyTime::from_millis(said_ms).elapsed().as_secs()),
+                .map(|at_ms| SteadyTime::from_millis(at_ms).elapsed().as_secs()),
             release: news.release.clone(),
             applied: news.applied,
             layout_version: news.layout,
@@ -267,19 +278,19 @@ impl Repair {
 
 /// The members that are not removed, sorted by id, with their names.
 fn admitted(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
-    let there = state
+    state
         .members
         .iter()
-        .filter(|(_, member)| member.state != MemberState::Removed);
-    there.map(|(id, member)| (*id, member.name.as_str()))
+        .filter(|(_, member)| member.state != MemberState::Removed)
+        .map(|(id, member)| (*id, member.name.as_str()))
 }
 
-fn said(heard: Option<&NodeDigests>) -> Option<NodeClaim<'_>> {
-    let heard = heard.filter(|heard| heard.is_there)?;
+fn claim_of(report: Option<&NodeReport>) -> Option<NodeClaim<'_>> {
+    let report = report.filter(|report| report.is_live)?;
     Some(NodeClaim {
-        release: &heard.release,
-        applied: heard.applied,
-        digests: heard.digests,
+        release: &report.release,
+        applied: report.applied,
+        digests: report.digests,
     })
 }
 

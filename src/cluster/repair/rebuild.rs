@@ -15,13 +15,14 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
 
-/// Between two checks of the conditions.
+/// The interval between two checks of the conditions for a restart.
 const TICK: Duration = Duration::from_secs(2);
-/// The time to put back a file that was only renamed.
+/// The time that an operator has to put back a file that was only renamed.
 const GRACE: Duration = Duration::from_secs(30);
-/// A peer responds from memory.
+/// The timeout of a request to the peers. It is short, because a peer responds from memory.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Each attempt to restart adds an entry to the audit log.
+/// The wait after a failed restart. It is long, because each attempt adds an entry to the audit
+/// log.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 
 pub struct Rebuilder {
@@ -83,11 +84,11 @@ impl Rebuilder {
         }
     }
 
-    /// The peers' checks count only if they began after `possible_since`, when the last other
-    /// obstacle ended.
+    /// Restarts this node if all conditions hold, and otherwise returns the reason. The peers' disk
+    /// checks count only if they began after `possible_since`, when the last other obstacle ended.
     async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), String> {
         let since = possible_since.take().unwrap_or_else(time::mono);
-        self.check()?;
+        self.check_cluster()?;
         self.restarts.check_configuration().await?;
 
         *possible_since = Some(since);
@@ -105,16 +106,13 @@ impl Rebuilder {
         Ok(())
     }
 
-    /// A peer may have damage that its own scrub has not reached, and the refill reads all its
-    /// data.
+    /// Requires that all peers have checked their disks since that time. A peer may have damage
+    /// that its own scrub has not reached, and the refill reads all its data.
     async fn check_peers(&self, since: Instant) -> Result<(), String> {
-        let question = Question::TablesIntact {
+        let request = Question::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),
         };
-        let (are_intact, unanswered) = self
-            .cluster
-            .ask_all(question, TIMEOUT, async { true })
-            .await;
+        let (are_intact, unanswered) = self.cluster.ask_all(request, TIMEOUT, async { true }).await;
 
         if let Some(peer) = unanswered.first() {
             return Err(format!(
@@ -128,12 +126,13 @@ impl Rebuilder {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn check_cluster(&self) -> Result<(), &'static str> {
         if !self.restarts.can_spare_this_node() {
             return Err("the cluster cannot do without this machine");
         }
 
-        // The refill would wait for that owner, and this node would serve nothing meanwhile.
+        // A refill would wait for an owner that is down or has lost files, and this node would
+        // serve nothing meanwhile.
         let state = self.control.state();
         let serving = self.cluster.serving();
         let is_sound =

@@ -35,10 +35,10 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::Outcome;
 
 const TICK: Duration = Duration::from_secs(1);
-/// From the start of one pass to the next, so that damage on one disk is found before a second copy
-/// is damaged.
+/// The time from the start of one pass to the next. It is meant to find damage on one disk before a
+/// second copy is damaged.
 const PASS_EVERY_MS: u64 = 24 * 3_600_000;
-/// A kill loses at most this much progress.
+/// The interval between saves of the progress. A killed process loses at most this much.
 const SAVE_EVERY: Duration = Duration::from_secs(600);
 /// The wait after a partition failed. Damage does not go away by itself.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ const LOGGED_FAILURES_MAX: usize = 3;
 /// How far this node has checked its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubProgress {
-    /// Partitions that the current pass has checked, of 256; null between two passes.
+    /// The number of partitions that the current pass has checked, of 256; null between two passes.
     pub checked: Option<usize>,
     /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared
     /// meanwhile.
@@ -71,13 +71,22 @@ enum Verification {
     },
 }
 
+/// What [`Scrubber::follow_up_damage`] keeps between its calls.
+#[derive(Default)]
+struct DamageFollowUp {
+    /// The number of failed reads at the end of the previous check.
+    failed_reads: u64,
+    /// The time of the previous check, if it found no damage.
+    found_nothing_at: Option<Instant>,
+}
+
 pub struct Scrubber {
     budget: Arc<Budget>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     stopping: Stopping,
     store: Arc<DiskStore>,
-    /// Partitions to check before their turn.
+    /// Partitions to check before the pass reaches them.
     requested: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed: Mutex<BTreeMap<PartitionId, Instant>>,
@@ -110,15 +119,17 @@ impl Scrubber {
         }
     }
 
-    /// Checks a partition next.
+    /// Schedules a partition ahead of the current pass.
     pub(super) fn request(&self, partition: PartitionId) {
         self.requested.lock().insert(partition);
     }
 
-    /// Whether a check that began within this time found no damage. Requests one if there was none.
+    /// Whether a check that began within this time found no damage. If no check is that recent, it
+    /// requests one and returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut verification = self.verification.lock();
-        if matches!(*verification, Verification::Ended { began } if time::millis(began.elapsed()) <= max_age_ms)
+        if let Verification::Ended { began } = *verification
+            && time::millis(began.elapsed()) <= max_age_ms
         {
             return self.failed.lock().is_empty() && self.store.gaps().is_empty();
         }
@@ -144,18 +155,18 @@ impl Scrubber {
             );
         }
 
-        let mut unsaved_since = None;
-        let mut followed_up = (0, None);
+        let mut unsaved_since: Option<Instant> = None;
+        let mut damage_follow_up = DamageFollowUp::default();
         let mut merges_resumed_at = None;
         loop {
-            // A file that was only renamed must not be given up. `rebuild` handles one that stays
-            // away.
+            // The scrub pauses while files are missing, because it must not give up a file that was
+            // only renamed. `rebuild` handles a file that stays missing.
             if self.are_files_gone() {
                 tick::next(TICK).await;
                 continue;
             }
 
-            self.follow_up_damage(&mut followed_up).await;
+            self.follow_up_damage(&mut damage_follow_up).await;
             self.follow_up_merge(&mut merges_resumed_at).await;
             self.begin_pass_if_due().await;
             self.verify_if_requested().await;
@@ -167,10 +178,10 @@ impl Scrubber {
                 unsaved_since.get_or_insert_with(time::mono);
             }
 
-            if unsaved_since
-                .take_if(|since| next.is_none() || since.elapsed() >= SAVE_EVERY)
-                .is_some()
+            if let Some(since) = unsaved_since
+                && (next.is_none() || since.elapsed() >= SAVE_EVERY)
             {
+                unsaved_since = None;
                 let store = Arc::clone(&self.store);
                 if let Err(error) =
                     worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
@@ -190,12 +201,17 @@ impl Scrubber {
     }
 
     /// Checks a partition in which a read has failed, so that its repair does not wait for the next
-    /// pass. `last` has the number of failed reads, and the time of the previous check if that
-    /// found nothing.
-    async fn follow_up_damage(&self, last: &mut (u64, Option<Instant>)) {
-        let met = self.store.damage().met();
-        let is_due = met.times > last.0 && last.1.is_none_or(|at| at.elapsed() >= RETRY_AFTER);
-        let Some((partition, _)) = met.last.filter(|_| is_due) else {
+    /// pass.
+    async fn follow_up_damage(&self, last: &mut DamageFollowUp) {
+        let damage = self.store.damage().met();
+        let is_due = damage.times > last.failed_reads
+            && last
+                .found_nothing_at
+                .is_none_or(|at| at.elapsed() >= RETRY_AFTER);
+        if !is_due {
+            return;
+        }
+        let Some((partition, _)) = damage.last else {
             return;
         };
 
@@ -213,13 +229,15 @@ impl Scrubber {
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged {
             *self.verification.lock() = Verification::Requested;
         }
-        *last = (
-            self.store.damage().met().times,
-            has_found_nothing.then(time::mono),
-        );
+
+        *last = DamageFollowUp {
+            failed_reads: self.store.damage().met().times,
+            found_nothing_at: has_found_nothing.then(time::mono),
+        };
     }
 
-    /// Looks for the table that a merge could not read.
+    /// Searches for the table that a merge of the index could not read. If all tables are intact,
+    /// it resumes the merges.
     async fn follow_up_merge(&self, last_at: &mut Option<Instant>) {
         if !self.store.are_merges_suspended()
             || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER)
@@ -264,7 +282,7 @@ impl Scrubber {
                 store.summaries().begin_pass(now_ms);
                 Ok(())
             });
-            let _else_at_the_next_tick = begin.await;
+            let _retried_at_next_tick = begin.await;
         }
     }
 
@@ -285,13 +303,16 @@ impl Scrubber {
     }
 
     fn record_failure(&self, partition: PartitionId, error: &NodeError) {
-        // One damaged table can fail all partitions.
+        // Only the first few failures are logged, because one damaged table can fail all
+        // partitions.
         let mut failed = self.failed.lock();
         if failed.insert(partition, time::mono()).is_none() && failed.len() <= LOGGED_FAILURES_MAX {
             tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
         }
     }
 
+    /// Chooses the partition to scrub next. Unverified gaps and missing summaries come first, then
+    /// requests, then the current pass, and last the retry of a failed partition.
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed = self.failed.lock();
         let first = |partitions: Partitions| {
@@ -299,6 +320,7 @@ impl Scrubber {
                 .iter()
                 .find(|partition| !failed.contains_key(partition))
         };
+
         if let Some(partition) = first(self.store.gaps().unverified())
             .or_else(|| first(self.store.summaries().missing()))
         {
@@ -315,9 +337,9 @@ impl Scrubber {
         Some((partition, Priority::Routine))
     }
 
-    /// Returns whether the partition was read to its end.
+    /// Scrubs one partition, and returns whether it was read to its end.
     async fn scrub(&self, partition: PartitionId, priority: Priority) -> bool {
-        let outcome = match self.read(partition, priority).await {
+        let outcome = match self.read_partition(partition, priority).await {
             Ok(outcome) => outcome,
             Err(error) => {
                 self.record_failure(partition, &error);
@@ -335,8 +357,13 @@ impl Scrubber {
         true
     }
 
-    async fn read(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
-        // A missing summary is needed sooner, so its files wait for the next pass.
+    async fn read_partition(
+        &self,
+        partition: PartitionId,
+        priority: Priority,
+    ) -> Result<Outcome, NodeError> {
+        // An urgent scrub builds a summary that is needed soon, so it leaves the check of the files
+        // to the next pass.
         if priority == Priority::Routine {
             self.check_tables(partition, priority).await?;
         }
@@ -344,7 +371,7 @@ impl Scrubber {
         loop {
             match self.scrub_page(partition, priority).await {
                 Ok(Outcome::Unfinished) => {}
-                ended => return ended,
+                result => return result,
             }
         }
     }
@@ -368,6 +395,7 @@ impl Scrubber {
             Err(NodeError::Corrupt { .. }) => self.intact_tables.lock().clear(),
             salvaged => return salvaged,
         }
+
         for partition in PartitionId::all() {
             let _checked_after_the_salvage = self
                 .find_damaged_tables(partition, priority, &mut damaged)
@@ -433,8 +461,8 @@ impl Scrubber {
         Ok(())
     }
 
-    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a
-    /// salvage.
+    /// Checks one table, which counts as damaged only if two reads fail. A glitch of the controller
+    /// must not cause a salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else {
             return Ok(());
@@ -541,7 +569,8 @@ impl Scrubber {
         .map(|(name, help, value)| Gauge { name, help, value })
     }
 
-    /// It does not quote the error, which may name a key.
+    /// Reports an unreadable partition, or else lost keys, or else a recent mismatch. The text does
+    /// not quote an error, because that may name a key.
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         if !self.failed.lock().is_empty() {
             let cause = "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
@@ -554,9 +583,11 @@ impl Scrubber {
             return Some(finding);
         }
 
-        let mismatch = self.store.summaries().pass().mismatch;
-        let (partition, _) = mismatch
-            .filter(|(_, at_ms)| at_ms.abs_diff(WallTime::now().as_millis()) < PASS_EVERY_MS)?;
+        let (partition, at_ms) = self.store.summaries().pass().mismatch?;
+        if at_ms.abs_diff(WallTime::now().as_millis()) >= PASS_EVERY_MS {
+            return None;
+        }
+
         let cause = format!(
             "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
         );

@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 
-use crate::cleanup::Job;
+use crate::cleanup::CleanupJob;
 use crate::repair::{Repair, count};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_kv::mint::memory;
@@ -31,7 +31,7 @@ const PURGE_TICK: Duration = Duration::from_secs(1);
 /// On a slow disk a member checks only as many tombstones as it can in this time. The others stay
 /// for the next sweep.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::ANSWER_MS / 2);
-/// Tombstones per purge request: 512 KiB with the longest keys.
+/// The most tombstones in one purge request. With the longest keys they take 512 KiB.
 const TOMBSTONES_AT_ONCE: usize = 500;
 /// A busy node pauses this long after a purge of very few tombstones, and not at all after a full
 /// batch.
@@ -40,14 +40,14 @@ const LOAD_SPAN: Duration = Duration::from_secs(3);
 
 /// Whether the journal has lately taken more than 1,000 records a second.
 #[derive(Default)]
-struct Load {
+struct JournalLoad {
     /// The journal's position and the time, when the current span began.
     since: Option<(u64, SteadyTime)>,
     is_high: bool,
 }
 
-impl Load {
-    fn note(&mut self, position: u64, now: SteadyTime) {
+impl JournalLoad {
+    fn sample(&mut self, position: u64, now: SteadyTime) {
         let (before, began) = *self.since.get_or_insert((position, now));
         if now >= began + LOAD_SPAN {
             *self = Self {
@@ -58,8 +58,8 @@ impl Load {
     }
 }
 
-/// Each purge syncs a file on every member, whatever its size, and that holds up the journal's
-/// syncs. So a busy node lets its batches grow.
+/// Returns how long a busy node pauses after a batch, so that its batches grow. Each purge syncs a
+/// file on every member, whatever its size, and that delays the journal's syncs.
 fn pause_after(batch: usize) -> Duration {
     Duration::from_millis(
         (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64,
@@ -74,12 +74,12 @@ type Tombstones = Vec<(IndexKey, u64)>;
 struct DuePage {
     rows: Vec<DueRow>,
     next: Option<DueRow>,
-    /// Those that this node could purge, and the highest stamp among them.
+    /// The tombstones that this node could purge. `highest` is the highest stamp among them.
     tombstones: Tombstones,
     highest: Option<Stamp>,
 }
 
-enum PurgeAnswer {
+enum PurgeResponse {
     Agreed(NodeId, Vec<bool>),
     Removed(NodeId),
     Refused(NodeId),
@@ -98,11 +98,11 @@ impl Repair {
     async fn keep_purging(self: &Arc<Self>) {
         let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
         let mut sweeps: Vec<Sweep> = PartitionId::all().flat_map(lanes).collect();
-        let mut load = Load::default();
+        let mut load = JournalLoad::default();
         let failures = &self.handoff.cleanup_failures;
 
         loop {
-            load.note(self.store.journal().durable(), SteadyTime::now());
+            load.sample(self.store.journal().durable(), SteadyTime::now());
             let view = self.control.view();
             let wall_ms = WallTime::now().as_millis();
             let steady_ms = SteadyTime::now().as_millis();
@@ -113,7 +113,7 @@ impl Repair {
                     .into_iter()
                     .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
-            // Each lane gets one page in turn, so a backlog in one delays no other.
+            // Each lane gets one page per iteration, so a backlog in one lane delays no other.
             let mut has_worked = false;
             for sweep in &mut sweeps {
                 sweep.include(
@@ -129,8 +129,9 @@ impl Repair {
                     continue;
                 }
 
-                // An absent member has its own alarm.
-                let job = Job::Purge(sweep.partition, sweep.lane);
+                // A purge that waits for an absent member does not count as failing, because that
+                // member has its own alarm.
+                let job = CleanupJob::Purge(sweep.partition, sweep.lane);
                 if !self.leads_purges(&view, sweep.partition) {
                     failures.clear(job);
                     continue;
@@ -144,7 +145,7 @@ impl Repair {
                 };
                 failures.clear(job);
 
-                load.note(self.store.journal().durable(), SteadyTime::now());
+                load.sample(self.store.journal().durable(), SteadyTime::now());
                 if batch > 0 && load.is_high {
                     tokio::time::sleep(pause_after(batch)).await;
                 }
@@ -166,14 +167,12 @@ impl Repair {
     }
 
     fn other_members(&self, view: &View) -> BTreeSet<NodeId> {
-        let members = view
-            .state
+        let me = self.cluster.who.node;
+        view.state
             .members
             .keys()
             .copied()
-            .filter(|node| view.state.member(*node).is_some());
-        members
-            .filter(|node| *node != self.cluster.who.node)
+            .filter(|node| view.state.member(*node).is_some() && *node != me)
             .collect()
     }
 
@@ -181,7 +180,10 @@ impl Repair {
     /// page failed.
     async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
         let partition = sweep.partition;
-        let view = Some(self.control.view()).filter(|view| self.leads_purges(view, partition))?;
+        let view = self.control.view();
+        if !self.leads_purges(&view, partition) {
+            return None;
+        }
 
         let from = sweep.begin_page(SteadyTime::now().as_millis());
         let this = Arc::clone(self);
@@ -196,11 +198,13 @@ impl Repair {
             next,
             tombstones,
             highest,
-        } = page
-            .inspect_err(
-                |error| tracing::debug!(%partition, %error, "the due index cannot be read now"),
-            )
-            .ok()?;
+        } = match page {
+            Ok(page) => page,
+            Err(error) => {
+                tracing::debug!(%partition, %error, "the due index cannot be read now");
+                return None;
+            }
+        };
 
         let batch = tombstones.len();
         let visited = rows.len();
@@ -250,12 +254,12 @@ impl Repair {
             tombstones,
             SteadyTime::now().as_millis(),
         );
-        let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
+        let mut responses: FuturesUnordered<Waiting<PurgeResponse>> = FuturesUnordered::new();
         let mut purged = None;
-        let named = |tombstones: Tombstones| {
+        let to_wire = |tombstones: Tombstones| {
             tombstones
                 .iter()
-                .map(|(key, print)| (WireKey::from(key), *print))
+                .map(|(key, fingerprint)| (WireKey::from(key), *fingerprint))
                 .collect()
         };
 
@@ -269,14 +273,15 @@ impl Repair {
                     let request = Request::Tombstones {
                         partition,
                         floor,
-                        tombstones: named(tombstones),
+                        tombstones: to_wire(tombstones),
                     };
-                    waits.push(self.ask_about(view, partition, to, request));
+                    responses.push(self.send_purge_request(view, partition, to, request));
                 }
                 Some(Effect::Raise { floor }) => {
-                    match self.agree(partition, floor, highest).await {
-                        true => core.raised(SteadyTime::now().as_millis()),
-                        false => core.refused(),
+                    if self.raise_floor(partition, floor, highest).await {
+                        core.raised(SteadyTime::now().as_millis());
+                    } else {
+                        core.refused();
                     }
                 }
                 Some(Effect::Remove { tombstones }) => match self
@@ -296,51 +301,56 @@ impl Repair {
                     let request = Request::Purge {
                         partition,
                         floor,
-                        tombstones: named(tombstones),
+                        tombstones: to_wire(tombstones),
                     };
-                    waits.push(self.ask_about(view, partition, to, request));
+                    responses.push(self.send_purge_request(view, partition, to, request));
                 }
                 None => {
-                    let rest = SteadyTime::from_millis(core.poll_timeout()).remaining();
+                    let timeout = SteadyTime::from_millis(core.poll_timeout()).remaining();
                     tokio::select! {
-                        Some(heard) = waits.next(), if !waits.is_empty() => match heard {
-                            PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, SteadyTime::now().as_millis()),
-                            PurgeAnswer::Removed(from) => core.removed(from),
-                            PurgeAnswer::Refused(from) => core.refused_by(from),
-                            PurgeAnswer::Silent => {}
+                        Some(response) = responses.next(), if !responses.is_empty() => match response {
+                            PurgeResponse::Agreed(from, agreed) => core.agreed(from, &agreed, SteadyTime::now().as_millis()),
+                            PurgeResponse::Removed(from) => core.removed(from),
+                            PurgeResponse::Refused(from) => core.refused_by(from),
+                            PurgeResponse::Silent => {}
                         },
-                        () = tokio::time::sleep(rest) => core.handle_timeout(SteadyTime::now().as_millis()),
+                        () = tokio::time::sleep(timeout) => core.handle_timeout(SteadyTime::now().as_millis()),
                     }
                 }
             }
         }
-        purged.or_else(|| core.keeps_all().then(BTreeSet::new))
+
+        if purged.is_none() && core.keeps_all() {
+            return Some(BTreeSet::new());
+        }
+        purged
     }
 
-    fn ask_about(
+    fn send_purge_request(
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
         to: NodeId,
         request: Request,
-    ) -> Waiting<PurgeAnswer> {
+    ) -> Waiting<PurgeResponse> {
         let body = self
             .keys
-            .question(view, partition, purge::ANSWER_MS, request);
-        let answer = self.cluster.ask(
+            .encode_request(view, partition, purge::ANSWER_MS, request);
+        let call = self.cluster.ask(
             to,
             Lane::Bulk,
             body,
             Duration::from_millis(purge::ANSWER_MS),
         );
+
         let this = self.clone();
         Box::pin(async move {
-            let Ok(answer) = answer.await else {
-                return PurgeAnswer::Silent;
+            let Ok(frame) = call.await else {
+                return PurgeResponse::Silent;
             };
-            match answer.response {
-                Response::Agreed(agreed) => PurgeAnswer::Agreed(to, agreed),
-                Response::Removed => PurgeAnswer::Removed(to),
+            match frame.response {
+                Response::Agreed(agreed) => PurgeResponse::Agreed(to, agreed),
+                Response::Removed => PurgeResponse::Removed(to),
                 Response::Held { .. }
                 | Response::Retired1(_)
                 | Response::Object(_)
@@ -367,13 +377,14 @@ impl Repair {
                 | Response::Index(_)
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.
-                    this.store.raise_floor(partition, answer.floor);
-                    PurgeAnswer::Refused(to)
+                    this.store.raise_floor(partition, frame.floor);
+                    PurgeResponse::Refused(to)
                 }
             }
         })
     }
 
+    /// Reads one page of the due index, and selects the tombstones that this node could purge.
     /// Blocks.
     fn read_due(&self, from: &DueRow) -> Result<DuePage, NodeError> {
         self.keys.wait_for_whole_index()?;
@@ -412,32 +423,40 @@ impl Repair {
         }
 
         if !page.tombstones.is_empty() {
-            // Afterwards, so that it has the entry of every tombstone that was seen.
+            // The unsent changes are read after the tombstones, so that they include the log entry
+            // of every tombstone that was read.
             let unsent = (self.unsent)(from.key.partition());
             page.tombstones.retain(|(key, _)| !unsent.contains(key));
         }
         Ok(page)
     }
 
-    /// Durably raises the floor.
-    async fn agree(&self, partition: PartitionId, floor: u64, highest: Option<Stamp>) -> bool {
+    /// Durably raises the purge floor and the purge stamp of a partition. Returns whether that
+    /// succeeded.
+    async fn raise_floor(
+        &self,
+        partition: PartitionId,
+        floor: u64,
+        highest: Option<Stamp>,
+    ) -> bool {
         // From here on, a merge that was read under a lower floor cannot store a missing key.
         if !self.store.agree_to_floor(partition, floor) {
             return false;
         }
+
         self.store.raise_purged(partition, highest);
         let purged = self.store.purged(partition);
-        let noted = self.cluster.change_marks(move |marks| {
+        let saved = self.cluster.change_marks(move |marks| {
             let known = marks.floors.entry(partition).or_default();
             *known = floor.max(*known);
             marks.purged.extend(purged.map(|stamp| (partition, stamp)));
         });
-        noted.await.is_ok()
+        saved.await.is_ok()
     }
 
-    /// Answers which of these tombstones this member agrees to purge. It checks them first, then
-    /// raises the floor.
-    pub async fn tell_agreed(
+    /// Responds with which of these tombstones this member agrees to purge. It checks them first,
+    /// and then raises the floor.
+    pub async fn handle_purge_proposal(
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
@@ -450,99 +469,120 @@ impl Repair {
         if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
+
         let assignment = view.assignment(partition);
         let me = self.cluster.who.node;
-        let mut owned = Vec::with_capacity(tombstones.len());
-        for (key, print) in tombstones {
+        let mut proposed = Vec::with_capacity(tombstones.len());
+        for (key, fingerprint) in tombstones {
             let Some(key) = key.get().filter(|key| key.partition() == partition) else {
                 return Response::Refused(Why::NotYet);
             };
-            let known = view.bucket(key.bucket());
-            owned.push((
-                key,
-                print,
-                known.is_some_and(|known| assignment.is_owner(me, known.numbers)),
-            ));
+            let is_owned = view
+                .bucket(key.bucket())
+                .is_some_and(|bucket| assignment.is_owner(me, bucket.numbers));
+            proposed.push((key, fingerprint, is_owned));
         }
+
         let this = self.clone();
-        let looked = self
+        let checked = self
             .budget
             .run_now(Priority::Urgent, "looking at tombstones", move || {
-                this.store.enlarge_cache_for_purge(partition, owned.len());
-
-                let began = time::mono();
-                let mut highest = None;
-                let mut agreed = Vec::with_capacity(owned.len());
-                for (key, print, is_owned) in owned
-                    .iter()
-                    .take_while(|_| began.elapsed() < CHECK_TIME_MAX)
-                {
-                    agreed.push(this.agrees(key, *print, *is_owned, &mut highest));
-                }
-                agreed.resize(owned.len(), false);
-
-                // Afterwards, so that it has the entry of every tombstone that was seen.
-                let unsent = (this.unsent)(partition);
-                Ok((
-                    owned
-                        .iter()
-                        .zip(agreed)
-                        .map(|((key, ..), agrees)| agrees && !unsent.contains(key))
-                        .collect(),
-                    highest,
-                ))
+                Ok(this.check_tombstones(partition, &proposed))
             });
-        let (agreed, highest) = match looked.await {
+        let (agreed, highest) = match checked.await {
             Ok(checked) => checked,
             Err(error) => return into_peer_response(Err(error)),
         };
-        if self.agree(partition, floor, highest).await {
+
+        if self.raise_floor(partition, floor, highest).await {
             Response::Agreed(agreed)
         } else {
             Response::Refused(Why::NotYet)
         }
     }
 
+    /// Decides for each tombstone whether this node agrees to purge it. Each comes as its key, its
+    /// fingerprint and whether this node owns it. Also returns the highest stamp that
+    /// [`Self::agrees_to_purge`] found. Blocks.
+    fn check_tombstones(
+        &self,
+        partition: PartitionId,
+        tombstones: &[(IndexKey, u64, bool)],
+    ) -> (Vec<bool>, Option<Stamp>) {
+        self.store
+            .enlarge_cache_for_purge(partition, tombstones.len());
+
+        let began = time::mono();
+        let mut highest = None;
+        let mut agreed = Vec::with_capacity(tombstones.len());
+        for (key, fingerprint, is_owned) in tombstones {
+            if began.elapsed() >= CHECK_TIME_MAX {
+                break;
+            }
+            agreed.push(self.agrees_to_purge(key, *fingerprint, *is_owned, &mut highest));
+        }
+        agreed.resize(tombstones.len(), false);
+
+        // The unsent changes are read after the tombstones, so that they include the log entry of
+        // every tombstone that was read.
+        let unsent = (self.unsent)(partition);
+        let agreed = tombstones
+            .iter()
+            .zip(agreed)
+            .map(|((key, ..), agrees)| agrees && !unsent.contains(key))
+            .collect();
+        (agreed, highest)
+    }
+
     /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node
     /// agrees if it holds nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
-    fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
+    fn agrees_to_purge(
+        &self,
+        key: &IndexKey,
+        fingerprint: u64,
+        is_owned: bool,
+        highest: &mut Option<Stamp>,
+    ) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else {
             return false;
         };
         match newest {
-            Some(object) if owned => {
-                let agrees = store.holds(key, print)
+            Some(object) if is_owned => {
+                let agrees = store.holds(key, fingerprint)
                     && purge::may_go(&object, memory(), self.clock.time_to_remove());
-                *highest = object.highest_stamp().filter(|_| agrees).max(*highest);
+                if agrees {
+                    *highest = object.highest_stamp().max(*highest);
+                }
                 agrees
             }
             Some(_) => false,
-            None => !owned,
+            None => !is_owned,
         }
     }
 
     /// Removes tombstones on an owner, after all members have agreed.
-    pub async fn tell_removed(
+    pub async fn handle_purge_commit(
         &self,
         partition: PartitionId,
         floor: u64,
         tombstones: &[(WireKey, u64)],
     ) -> Response {
-        let named = |(key, print): &(WireKey, u64)| {
-            Some((
-                key.get().filter(|key| key.partition() == partition)?,
-                *print,
-            ))
+        let parse = |(key, fingerprint): &(WireKey, u64)| {
+            let key = key.get()?;
+            (key.partition() == partition).then_some((key, *fingerprint))
         };
-        let tombstones: Option<Tombstones> = tombstones.iter().map(named).collect();
-        match tombstones.filter(|tombstones| {
-            tombstones.len() <= TOMBSTONES_AT_ONCE && self.store.floor(partition) >= floor
-        }) {
-            Some(tombstones) if self.remove_tombstones(&tombstones).await.is_ok() => {
-                Response::Removed
-            }
-            Some(_) | None => Response::Refused(Why::NotYet),
+        let tombstones: Option<Tombstones> = tombstones.iter().map(parse).collect();
+        let Some(tombstones) = tombstones else {
+            return Response::Refused(Why::NotYet);
+        };
+        if tombstones.len() > TOMBSTONES_AT_ONCE || self.store.floor(partition) < floor {
+            return Response::Refused(Why::NotYet);
+        }
+
+        match self.remove_tombstones(&tombstones).await {
+            Ok(()) => Response::Removed,
+            Err(_) => Response::Refused(Why::NotYet),
         }
     }
 

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::repair::Repair;
-use crate::repair::nodes::{NodeConvergence, in_hex};
+use crate::repair::nodes::{NodeConvergence, to_hex};
 use crate::repair::scrub::ScrubProgress;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
@@ -22,13 +22,16 @@ use ringfort_runtime::cluster::view::View;
 pub struct Convergence {
     /// The reporting node.
     pub node: NodeId,
-    /// A digest of all the data that it owns; null until all its partitions have a Merkle tree.
+    /// A digest of all the data that the node owns; null until all its partitions have a Merkle
+    /// tree.
     pub digest: Option<String>,
-    /// Pairs of a partition and another owner that differ.
+    /// The number of the node's copies that differ from another owner's, counted once for each such
+    /// owner.
     pub differing: usize,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Its partitions that were written to in the last second, or have no Merkle tree yet.
+    /// The number of the node's partitions that were written to in the last second, or have no
+    /// Merkle tree yet.
     pub unsettled: usize,
     /// Estimated seconds until its differences are repaired; null if there are none, or if a
     /// differing owner is down.
@@ -41,11 +44,11 @@ pub struct Convergence {
     pub done: Done,
     #[serde(default)]
     pub scrub: ScrubProgress,
-    /// The partitions that it owns.
+    /// The partitions that the node owns.
     pub partitions: Vec<PartitionConvergence>,
 }
 
-/// Totals since the start.
+/// The totals of repair since the node started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RepairCounts")]
 pub struct Done {
@@ -53,9 +56,9 @@ pub struct Done {
     pub compared: u64,
     /// Keys that still differed on a second check.
     pub differing: u64,
-    /// Keys that another owner's copy changed here.
+    /// Keys that a merge of another owner's copy changed on this node.
     pub brought: u64,
-    /// Keys that another owner merged from here.
+    /// Keys that another owner merged from this node.
     pub sent: u64,
     /// Bytes of objects moved in both directions.
     pub bytes: u64,
@@ -63,16 +66,16 @@ pub struct Done {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionConvergence {
-    /// Counts from 0.
+    /// The partition's number, counted from 0.
     pub id: PartitionId,
-    /// In order of preference. A bucket uses the first `n`.
+    /// The owners in order of preference. A bucket uses the first `n`.
     pub owners: Vec<NodeId>,
     /// A digest of this node's copy; null while it has no Merkle tree.
     pub root: Option<String>,
     pub settled: bool,
-    /// Includes deleted keys while their tombstones are kept.
+    /// The number of keys, including deleted keys while their tombstones are kept.
     pub keys: u64,
-    /// The other owners with which it was compared.
+    /// The other owners with which the partition was compared.
     pub others: Vec<OtherOwner>,
 }
 
@@ -90,13 +93,16 @@ impl Repair {
         let partitions = self.partitions_compared();
         let others = partitions.iter().flat_map(|partition| &partition.others);
         let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
+
         let counts = &self.counts;
-        // Release the ledger's lock here, because the calls below take it too.
+        // The ledger's lock must be released after this statement, because the calls below take it
+        // too.
         let healed_ms = self.ledger.lock().healed_ms();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+
         Convergence {
             node: self.cluster.who.node,
-            digest: self.digest_of_all(&partitions).map(in_hex),
+            digest: self.digest_of_all(&partitions).map(to_hex),
             differing: differing.len(),
             oldest_s: differing.into_iter().max(),
             unsettled: partitions
@@ -118,48 +124,52 @@ impl Repair {
         }
     }
 
-    /// The sums over the existing buckets. `None` while this node's copy is incomplete or has no
-    /// summary.
+    /// Returns the sums over the existing buckets, or `None` while this node's copy is incomplete
+    /// or has no summary.
     pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
-        let totals = self.store.summaries().read(partition, |it| {
-            it.totals(|bucket| view.bucket(bucket).is_some())
-        });
-        totals.filter(|_| self.is_complete(view, partition))
+        let totals = self.store.summaries().read(partition, |summary| {
+            summary.totals(|bucket| view.bucket(bucket).is_some())
+        })?;
+        self.is_complete(view, partition).then_some(totals)
     }
 
     fn is_complete(&self, view: &View, partition: PartitionId) -> bool {
         self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
-    /// Bytes that this node owns. `None` until all its partitions have a summary. The size of the
-    /// index is no substitute, because it includes garbage.
+    /// Returns the bytes that this node owns, or `None` until all its partitions have a summary.
+    /// The size of the index is no substitute, because it includes garbage.
     pub fn surveyed_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.who.node;
-        let mut mine = view
-            .state
-            .layout
-            .assignments()
-            .filter(|(_, assignment)| assignment.now.owners.contains(&me));
-        mine.try_fold(0, |bytes, (id, _)| {
-            Some(bytes + self.totals(&view, id)?.bytes)
-        })
+
+        let mut bytes = 0;
+        for (partition, assignment) in view.state.layout.assignments() {
+            if assignment.now.owners.contains(&me) {
+                bytes += self.totals(&view, partition)?.bytes;
+            }
+        }
+        Some(bytes)
     }
 
     /// The size of each bucket in these partitions, and how many of the partitions have a summary.
-    pub fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
+    pub fn local_bucket_sizes(
+        &self,
+        partitions: Partitions,
+    ) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let view = self.control.view();
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
         let mut counted = 0;
-        for partition in partitions
-            .iter()
-            .filter(|partition| self.is_complete(&view, *partition))
-        {
+
+        for partition in partitions.iter() {
+            if !self.is_complete(&view, partition) {
+                continue;
+            }
             self.store.summaries().read(partition, |summary| {
                 counted += 1;
-                summary
-                    .buckets()
-                    .for_each(|(bucket, totals)| sizes.entry(bucket).or_default().add(totals.size));
+                for (bucket, totals) in summary.buckets() {
+                    sizes.entry(bucket).or_default().add(totals.size);
+                }
             });
         }
 
@@ -187,33 +197,35 @@ impl Repair {
             .ledger
             .lock()
             .copies()
-            .map(|(partition, other, at)| (partition, other, *at))
+            .map(|(partition, other, copy)| (partition, other, *copy))
             .collect();
         let seconds =
             |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
-        let mine = view
+
+        let owned = view
             .state
             .layout
             .assignments()
             .filter(|(_, assignment)| assignment.now.owners.contains(&me));
-        mine.map(|(id, assignment)| {
-            let totals = self.totals(&view, id);
-            let others = copies.iter().filter(|(partition, ..)| *partition == id);
-            PartitionConvergence {
-                id,
-                owners: assignment.now.owners.clone(),
-                root: totals.map(|totals| in_hex(totals.root)),
-                settled: totals.is_some() && self.store.is_settled(id),
-                keys: totals.map_or(0, |totals| totals.keys),
-                others: others
-                    .map(|(_, node, at)| OtherOwner {
-                        node: *node,
-                        same_s: seconds(at.same_ms),
-                        differs_s: seconds(at.differs_since_ms),
-                    })
-                    .collect(),
-            }
-        })
-        .collect()
+        owned
+            .map(|(id, assignment)| {
+                let totals = self.totals(&view, id);
+                let others = copies.iter().filter(|(partition, ..)| *partition == id);
+                PartitionConvergence {
+                    id,
+                    owners: assignment.now.owners.clone(),
+                    root: totals.map(|totals| to_hex(totals.root)),
+                    settled: totals.is_some() && self.store.is_settled(id),
+                    keys: totals.map_or(0, |totals| totals.keys),
+                    others: others
+                        .map(|(_, node, copy)| OtherOwner {
+                            node: *node,
+                            same_s: seconds(copy.same_ms),
+                            differs_s: seconds(copy.differs_since_ms),
+                        })
+                        .collect(),
+                }
+            })
+            .collect()
     }
 }

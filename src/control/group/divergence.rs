@@ -1,6 +1,7 @@
 //! Keeps two histories of the control state apart (`proto::control::history`). A leader begins a
-//! branch before its first entry. A follower takes entries only from a leader whose log has all
-//! that it has applied. A node without a leader compares its history with those of its peers.
+//! branch before its first entry. A follower accepts entries only from a leader whose log contains
+//! everything that the follower has applied. A node without a leader compares its history with
+//! those of its peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use openraft::Vote;
 
-use crate::group::{Group, Inner, draw};
+use crate::group::{Group, Inner, random_u64};
 use crate::message::{Comparison, Request, Response};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
@@ -18,24 +19,32 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::control::history::Lineage;
 
 /// How often a node without a leader compares its history, and the timeout of that request.
-pub const COMPARE_EVERY: Duration = Duration::from_secs(2);
-/// How long a divergence counts without being seen again. It outlasts a restart of the peer.
-const DIVERGENCE_KEPT: Duration = Duration::from_secs(15);
+pub const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a divergence is reported after it was last seen. This outlasts a restart of the peer.
+const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
 
 /// A peer whose history differs from this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Divergence {
-    /// The lowest bucket number that may mean something else there. `None` if the common part is
-    /// too far back.
+    /// The lowest bucket number that may mean a different bucket on the peer. It is `None` if the
+    /// common part of the histories is too far back.
     pub first_disputed_bucket: Option<u32>,
 }
 
+/// What this node knows about the histories of its peers.
 #[derive(Default)]
 pub struct Histories {
     /// The ballot of the leader whose history this node has accepted.
     accepted: Option<Ballot>,
-    /// With the generation of this node, and when it was last seen.
-    diverged: BTreeMap<NodeId, (Divergence, u64, Instant)>,
+    /// The peers that have another history.
+    diverged: BTreeMap<NodeId, SeenDivergence>,
+}
+
+struct SeenDivergence {
+    divergence: Divergence,
+    /// This node's generation when it last saw the divergence.
+    generation: u64,
+    seen_at: Instant,
 }
 
 impl Group {
@@ -43,12 +52,14 @@ impl Group {
     pub fn divergences(&self) -> BTreeMap<NodeId, Divergence> {
         let generation = self.0.link.generation();
         let histories = self.0.histories.lock();
-        let recent = histories
+
+        histories
             .diverged
             .iter()
-            .filter(|(_, it)| it.1 == generation && it.2.elapsed() < DIVERGENCE_KEPT);
-        recent
-            .map(|(node, (divergence, ..))| (*node, *divergence))
+            .filter(|(_, seen)| {
+                seen.generation == generation && seen.seen_at.elapsed() < DIVERGENCE_TTL
+            })
+            .map(|(node, seen)| (*node, seen.divergence))
             .collect()
     }
 
@@ -56,58 +67,70 @@ impl Group {
     /// more, and must restart to [drop the data](crate::fork) of the old one.
     pub async fn must_restart(&self) {
         let mut must_restart = self.0.must_restart.clone();
-        if must_restart.wait_for(|must| *must).await.is_err() {
+        if must_restart
+            .wait_for(|is_required| *is_required)
+            .await
+            .is_err()
+        {
             std::future::pending().await
         }
     }
 }
 
 impl Inner {
-    /// Begins this leader's branch, unless it has one. Returns false if that was not committed.
+    /// Begins this leader's branch of the history, unless it has one. Returns false if the entry
+    /// that begins the branch was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
         if self.view.borrow().state.level() < Level::FOUR {
             return true;
         }
 
-        let mut begun = self.branch.lock().await;
-        let ballot = self.leads();
-        if ballot.is_some() && *begun == ballot {
+        let mut branch_ballot = self.branch_ballot.lock().await;
+        let ballot = self.leader_ballot();
+        if ballot.is_some() && *branch_ballot == ballot {
             return true;
         }
+
         let is_committed = self
             .raft
-            .client_write(Command::BeginBranch { id: draw() })
+            .client_write(Command::BeginBranch { id: random_u64() })
             .await
             .is_ok();
-        *begun = ballot.filter(|_| is_committed);
+        *branch_ballot = if is_committed { ballot } else { None };
         is_committed
     }
 
-    /// Whether this leader has to introduce itself before its entries are taken.
+    /// Whether the leader with this ballot must introduce itself before this node accepts its
+    /// entries.
     pub(super) fn needs_introduction(&self, ballot: Ballot) -> bool {
         let has_history = !self.view.borrow().state.sections.history.is_empty();
-        has_history && self.histories.lock().accepted != Some(ballot) && !self.is_outvoted(ballot)
+        has_history
+            && self.histories.lock().accepted != Some(ballot)
+            && !self.is_outdated_ballot(ballot)
     }
 
-    /// A former leader may well lack entries. Raft refuses it.
-    fn is_outvoted(&self, ballot: Ballot) -> bool {
+    /// Whether this node has a higher vote. A former leader may lack entries without having
+    /// diverged, and Raft rejects it anyway, so its history is not checked.
+    fn is_outdated_ballot(&self, ballot: Ballot) -> bool {
         self.log
             .ballot()
             .is_some_and(|own| Vote::from(own) > Vote::from(ballot))
     }
 
-    pub(super) fn check_leader(
+    /// Accepts a leader if its log contains everything that this node has applied, and otherwise
+    /// records a divergence.
+    pub(super) fn handle_introduction(
         &self,
         ballot: Ballot,
         generation: u64,
         leader: &Lineage,
     ) -> Response {
-        if self.is_outvoted(ballot) {
+        if self.is_outdated_ballot(ballot) {
             return Response::Heard;
         }
 
-        // With a recovery an operator has chosen the leader's history. Its snapshot replaces this
-        // node's.
+        // A later generation means that an operator has chosen the leader's history in a recovery.
+        // The leader's snapshot then replaces this node's state.
         let own = self.link.lineage();
         let is_chosen = generation > self.link.generation() && leader.contains(&own).is_some();
         let is_accepted = is_chosen || leader.contains(&own) == Some(true);
@@ -115,26 +138,31 @@ impl Inner {
         self.histories.lock().accepted = is_accepted.then_some(ballot);
         if is_accepted {
             self.histories.lock().diverged.remove(&NodeId(ballot.node));
-            self.hears(ballot);
+            self.reset_election_timer(ballot);
             return Response::Heard;
         }
-        self.note_divergence(NodeId(ballot.node), &own, leader);
+
+        self.record_divergence(NodeId(ballot.node), &own, leader);
         Response::Diverged
     }
 
-    pub(super) fn compare(&self, other: &Lineage) -> Response {
+    /// Describes this node's history, and the buckets that it has created since it forked from
+    /// `other`.
+    pub(super) fn handle_compare(&self, other: &Lineage) -> Response {
         let lineage = self.link.lineage();
         let state = Arc::clone(&self.view.borrow().state);
-        let first = lineage
+
+        let first_disputed = lineage
             .history
             .first_disputed_bucket(&other.history)
             .unwrap_or(u32::MAX);
         let last_change = state.last_change();
-        let own_buckets = state.buckets_from(first);
+        let own_buckets = state.buckets_from(first_disputed);
         let buckets = state
             .user_buckets()
             .map(|(name, bucket)| (name.clone(), bucket.id))
             .collect();
+
         Response::Compared(Box::new(Comparison {
             lineage,
             own_buckets,
@@ -143,22 +171,34 @@ impl Inner {
         }))
     }
 
+    /// Compares this node's history with a peer's, and records a divergence.
     pub(super) async fn compare_with(self: Arc<Self>, peer: NodeId) {
         let own = self.link.lineage();
-        if let Ok(Response::Compared(theirs)) = self.link.ask(peer, Request::Compare(own.clone()), COMPARE_EVERY).await
-            && own.diverges_from(&theirs.lineage)
-            // The snapshot of a recovery may have arrived in the meantime.
-            && self.next() == own.applied
-        {
-            self.note_divergence(peer, &own, &theirs.lineage);
+        let response = self
+            .link
+            .send(peer, Request::Compare(own.clone()), COMPARE_INTERVAL)
+            .await;
+        let Ok(Response::Compared(comparison)) = response else {
+            return;
+        };
+
+        // The comparison is stale if this node has applied more in the meantime, such as the
+        // snapshot of a recovery.
+        if own.diverges_from(&comparison.lineage) && self.next_to_apply() == own.applied {
+            self.record_divergence(peer, &own, &comparison.lineage);
         }
     }
 
-    fn note_divergence(&self, peer: NodeId, own: &Lineage, theirs: &Lineage) {
+    fn record_divergence(&self, peer: NodeId, own: &Lineage, peer_lineage: &Lineage) {
         let divergence = Divergence {
-            first_disputed_bucket: own.history.first_disputed_bucket(&theirs.history),
+            first_disputed_bucket: own.history.first_disputed_bucket(&peer_lineage.history),
         };
-        let seen = (divergence, self.link.generation(), time::mono());
+        let seen = SeenDivergence {
+            divergence,
+            generation: self.link.generation(),
+            seen_at: time::mono(),
+        };
+
         if self.histories.lock().diverged.insert(peer, seen).is_none() {
             tracing::error!(%peer, "that node has another history of the control state; the two are not merged");
         }

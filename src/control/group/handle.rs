@@ -8,10 +8,10 @@ use openraft::raft::{
 };
 use openraft::{SnapshotMeta, Vote};
 
-use crate::group::{Group, Inner, draw};
+use crate::group::{Group, Inner, random_u64};
 use crate::machine;
 use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
-use crate::types::{Ballot, Id, Line, MembershipEntry};
+use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TIMEOUT};
@@ -20,35 +20,41 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::trust::TrustCommand;
 
-/// The largest snapshot that a node accepts from a leader: sixteen times what the limits of its
-/// parts allow in practice.
+/// The largest snapshot that a node accepts from a leader. It is sixteen times the size that the
+/// limits of the state's parts allow in practice.
 pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
     /// Handles a request from `from`, the node that the peer's certificate names.
     pub async fn handle(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
-        let request = RequestFrame::unseal(&body).and_then(|request| {
-            let Request::Assembled { transfer } = request.ask else {
-                return Some(request);
-            };
-            let body = self.0.transfers.lock().take(from, transfer)?;
-            RequestFrame::unseal(&body)
-        });
+        let frame = self.decode_request(from, &body);
         drop(body);
 
-        let answer = match request {
-            Some(request) => self.0.answer(from, request).await,
+        let response = match frame {
+            Some(frame) => self.0.dispatch(from, frame).await,
             None => unable("this is no question of the control group that this release knows"),
         };
+
         ResponseFrame {
             generation: self.0.link.generation(),
-            answer,
+            answer: response,
         }
         .seal()
     }
+
+    /// Decodes a request. For [`Request::Assembled`], it decodes the transferred request instead.
+    fn decode_request(&self, from: NodeId, body: &[u8]) -> Option<RequestFrame> {
+        let frame = RequestFrame::unseal(body)?;
+        let Request::Assembled { transfer } = frame.ask else {
+            return Some(frame);
+        };
+
+        let assembled = self.0.transfers.lock().take(from, transfer)?;
+        RequestFrame::unseal(&assembled)
+    }
 }
 
-fn not_yet() -> Response {
+fn refused_by_vote_guard() -> Response {
     unable("this node may have promised not to take this, and does not know yet")
 }
 
@@ -58,7 +64,7 @@ fn unable(reason: impl ToString) -> Response {
 
 /// Whether a command is a node's report about itself but comes from another node. An operator's
 /// command is audited under their name and may concern any node, but it cannot be a report.
-fn speaks_for_another(command: &Command, from: NodeId) -> bool {
+fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::Cluster(
         Change::Report { node, .. }
         | Change::Lost { node }
@@ -69,17 +75,20 @@ fn speaks_for_another(command: &Command, from: NodeId) -> bool {
     {
         return *node != from;
     }
+
     if let Command::Ordered { command, .. } | Command::Audited { command, .. } = command
         && let Command::Cluster(Change::Report { node, .. }) = &**command
     {
         return *node != from;
     }
+
     false
 }
 
-struct Piece {
+/// The fields of [`Request::Piece`].
+struct SnapshotChunk {
     ballot: Ballot,
-    last: Option<Id>,
+    last: Option<EntryId>,
     membership: MembershipEntry,
     offset: u64,
     bytes: Blob,
@@ -87,32 +96,42 @@ struct Piece {
 }
 
 impl Inner {
-    async fn answer(self: &std::sync::Arc<Self>, from: NodeId, question: RequestFrame) -> Response {
-        let RequestFrame { generation, ask } = question;
-        let mine = self.link.generation();
-        if generation < mine && !matches!(ask, Request::Fragment { .. }) {
+    /// Checks a request and passes it to its handler. The order of the arms matters: those that
+    /// refuse a request come before the one that handles it.
+    async fn dispatch(self: &std::sync::Arc<Self>, from: NodeId, frame: RequestFrame) -> Response {
+        let generation = frame.generation;
+        let request = frame.ask;
+        let own_generation = self.link.generation();
+        if generation < own_generation && !matches!(request, Request::Fragment { .. }) {
             return Response::Over;
         }
-        let is_own = |ballot: Ballot| ballot.node == from.0;
-        let may_take = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
-        match ask {
-            Request::Introduce { ballot, lineage } if is_own(ballot) => {
-                self.check_leader(ballot, generation, &lineage)
+
+        let names_sender = |ballot: Ballot| ballot.node == from.0;
+        let may_accept = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
+        match request {
+            Request::Introduce { ballot, lineage } if names_sender(ballot) => {
+                self.handle_introduction(ballot, generation, &lineage)
             }
-            Request::Compare(_) if generation > mine => {
+            Request::Compare(_) if generation > own_generation => {
                 unable("this node does not know of that generation yet")
             }
-            Request::Compare(lineage) => self.compare(&lineage),
-            Request::Append { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
-                self.promised().map_or_else(not_yet, |higher| {
-                    Response::Appended(Appended::Higher(higher))
-                })
+            Request::Compare(lineage) => self.handle_compare(&lineage),
+
+            // Replication must pass the vote guard and the check of the leader's history.
+            Request::Append { ballot, .. } if names_sender(ballot) && !may_accept(ballot) => {
+                match self.promised_ballot() {
+                    Some(promised) => Response::Appended(Appended::Higher(promised)),
+                    None => refused_by_vote_guard(),
+                }
             }
-            Request::Piece { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
-                self.promised().map_or_else(not_yet, Response::Piece)
+            Request::Piece { ballot, .. } if names_sender(ballot) && !may_accept(ballot) => {
+                match self.promised_ballot() {
+                    Some(promised) => Response::Piece(promised),
+                    None => refused_by_vote_guard(),
+                }
             }
             Request::Append { ballot, .. } | Request::Piece { ballot, .. }
-                if is_own(ballot) && self.needs_introduction(ballot) =>
+                if names_sender(ballot) && self.needs_introduction(ballot) =>
             {
                 Response::NotIntroduced
             }
@@ -121,7 +140,7 @@ impl Inner {
                 before,
                 lines,
                 committed,
-            } if is_own(ballot) => self.append(ballot, before, lines, committed).await,
+            } if names_sender(ballot) => self.handle_append(ballot, before, lines, committed).await,
             Request::Piece {
                 ballot,
                 last,
@@ -129,68 +148,73 @@ impl Inner {
                 offset,
                 bytes,
                 done,
-            } if is_own(ballot) => {
-                self.piece(Piece {
+            } if names_sender(ballot) => {
+                let chunk = SnapshotChunk {
                     ballot,
                     last,
                     membership,
                     offset,
                     bytes,
                     done,
-                })
-                .await
+                };
+                self.handle_snapshot_chunk(chunk).await
             }
-            Request::StillLeads(ballot) if is_own(ballot) => {
-                self.hears(ballot);
+            Request::StillLeads(ballot) if names_sender(ballot) => {
+                self.reset_election_timer(ballot);
                 Response::Heard
             }
             Request::Append { .. }
             | Request::Piece { .. }
             | Request::StillLeads(_)
             | Request::Introduce { .. } => unable("nobody leads for somebody else"),
+
             Request::Fragment {
                 transfer,
                 offset,
                 bytes,
-            } => {
-                let is_stored = self
-                    .transfers
-                    .lock()
-                    .store(from, transfer, offset, &bytes.0);
-                if is_stored {
-                    Response::Heard
-                } else {
-                    unable("this request is too large")
-                }
-            }
+            } => self.handle_fragment(from, transfer, offset, &bytes.0),
             Request::Assembled { .. } => unable("a transfer cannot stand for another one"),
             Request::HasLostVote => Response::HasLostVote(self.vote_guard().is_lost()),
             Request::Status => Response::Status(Box::new(self.status())),
+
+            // Elections, proposals and reads require that both nodes have the same generation.
             Request::Vote { .. }
             | Request::HearLeader { .. }
             | Request::Propose(_)
             | Request::ReadIndex
             | Request::Contact
-                if generation > mine =>
+                if generation > own_generation =>
             {
                 unable("this node does not know of that generation yet")
             }
             Request::Vote { .. } if !self.vote_guard().may_vote() => {
                 unable("this node may have voted, and does not know for whom")
             }
-            Request::Vote { ballot, last } if is_own(ballot) => self.vote(ballot, last).await,
-            Request::Vote { .. } => unable("nobody stands for somebody else"),
-            Request::HearLeader { last } => {
-                let would_vote = self.vote_guard().may_vote() && last >= self.last();
-                Response::HearNone(would_vote && !self.hears_leader())
+            Request::Vote { ballot, last } if names_sender(ballot) => {
+                self.handle_vote(ballot, last).await
             }
+            Request::Vote { .. } => unable("nobody stands for somebody else"),
+            Request::HearLeader { last } => self.handle_pre_vote(last),
             Request::Propose(command) => self.handle_proposal(from, &command.0).await,
-            Request::ReadIndex => match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
-                Ok(next) => Response::ReadIndex(next),
-                Err(_) => unable("no majority confirms that this node leads"),
-            },
-            Request::Contact => self.contact_of_leader(),
+            Request::ReadIndex => self.handle_read_index().await,
+            Request::Contact => self.handle_contact(),
         }
+    }
+
+    fn handle_fragment(&self, from: NodeId, transfer: u64, offset: u32, bytes: &[u8]) -> Response {
+        let is_stored = self.transfers.lock().store(from, transfer, offset, bytes);
+        if is_stored {
+            Response::Heard
+        } else {
+            unable("this request is too large")
+        }
+    }
+
+    /// Grants a pre-vote if this node may vote, the candidate's log is at least as new as its own,
+    /// and it has no live leader.
+    fn handle_pre_vote(&self, last: Option<EntryId>) -> Response {
+        let would_vote = self.vote_guard().may_vote() && last >= self.last();
+        Response::HearNone(would_vote && !self.has_live_leader())
     }
 
     async fn handle_proposal(
@@ -206,91 +230,109 @@ impl Inner {
         }
 
         match Command::from_bytes(command) {
-            Ok(command) if speaks_for_another(&command, from) => Response::Proposed(
+            Ok(command) if is_report_for_another_node(&command, from) => Response::Proposed(
                 Proposed::Unavailable("a node speaks for itself only".to_owned()),
             ),
-            Ok(command) => Response::Proposed(self.lead_detached(command).await),
+            Ok(command) => Response::Proposed(self.propose_forwarded(command).await),
             Err(_) => unable("this is no command that is known here"),
         }
     }
 
-    fn contact_of_leader(&self) -> Response {
+    async fn handle_read_index(&self) -> Response {
+        match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
+            Ok(next) => Response::ReadIndex(next),
+            Err(_) => unable("no majority confirms that this node leads"),
+        }
+    }
+
+    fn handle_contact(&self) -> Response {
         // Read the commit index first, because the contact age does not cover later commits.
         let next = self.log.committed().map_or(0, |id| id.index + 1);
-        match self.leads().and_then(|_| self.contact()) {
-            Some(age) => Response::Contact {
+
+        if self.leader_ballot().is_some()
+            && let Some(age) = self.contact_age()
+        {
+            Response::Contact {
                 age_ms: time::millis(age),
                 next,
-            },
-            None => unable("this node does not lead"),
+            }
+        } else {
+            unable("this node does not lead")
         }
     }
 
-    /// A leader does not count itself if its own writes stall or it has lost its majority.
-    pub(super) fn hears_leader(&self) -> bool {
-        if self.leads().is_none() {
-            return self.campaign().hears_leader(Uptime::now().as_millis());
+    /// Whether the group has a live leader, as far as this node knows. A leader does not consider
+    /// itself live if its own writes stall or it has lost its majority.
+    pub(super) fn has_live_leader(&self) -> bool {
+        if self.leader_ballot().is_none() {
+            return self
+                .election_timer()
+                .hears_leader(Uptime::now().as_millis());
         }
-        let held = self
-            .contact()
+
+        let has_majority = self
+            .contact_age()
             .is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
-        held && self.log.stalled() < CONTROL_STALL_MAX
+        has_majority && self.log.stalled_for() < CONTROL_STALL_MAX
     }
 
-    /// Resets the election timer, unless the sender's term is over.
-    pub(super) fn hears(&self, ballot: Ballot) {
-        let leads = ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
-        if leads {
-            self.campaign().heard(Uptime::now().as_millis(), draw());
+    /// Resets the election timer after a message from a leader, unless its ballot is outdated.
+    pub(super) fn reset_election_timer(&self, ballot: Ballot) {
+        let is_current_leader =
+            ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
+        if is_current_leader {
+            self.election_timer()
+                .heard(Uptime::now().as_millis(), random_u64());
         }
     }
 
-    async fn vote(&self, ballot: Ballot, last: Option<Id>) -> Response {
-        let asked = VoteRequest {
+    async fn handle_vote(&self, ballot: Ballot, last: Option<EntryId>) -> Response {
+        let request = VoteRequest {
             vote: ballot.into(),
             last_log_id: last.map(Into::into),
         };
-        match self.raft.vote(asked).await {
-            Ok(answer) => {
-                if answer.vote_granted {
-                    self.campaign().voted(Uptime::now().as_millis(), draw());
+
+        match self.raft.vote(request).await {
+            Ok(response) => {
+                if response.vote_granted {
+                    self.election_timer()
+                        .voted(Uptime::now().as_millis(), random_u64());
                 }
-                let last = answer.last_log_id.map(Into::into);
+
                 Response::Vote {
-                    ballot: answer.vote.into(),
-                    granted: answer.vote_granted,
-                    last,
+                    ballot: response.vote.into(),
+                    granted: response.vote_granted,
+                    last: response.last_log_id.map(Into::into),
                 }
             }
             Err(error) => unable(error),
         }
     }
 
-    async fn append(
+    async fn handle_append(
         &self,
         ballot: Ballot,
-        before: Option<Id>,
-        lines: Vec<Line>,
-        committed: Option<Id>,
+        before: Option<EntryId>,
+        entries: Vec<LogEntry>,
+        committed: Option<EntryId>,
     ) -> Response {
-        if !in_order(before, &lines) {
+        if !are_consecutive(before, &entries) {
             return unable("these entries do not follow on each other");
         }
-        let Some(entries) = lines
-            .into_iter()
-            .map(Line::entry)
-            .collect::<Option<Vec<_>>>()
-        else {
+        let entries: Option<Vec<_>> = entries.into_iter().map(LogEntry::into_raft_entry).collect();
+        let Some(entries) = entries else {
             return unable("an entry names no group");
         };
-        self.hears(ballot);
-        let asked = AppendEntriesRequest {
+
+        self.reset_election_timer(ballot);
+
+        let request = AppendEntriesRequest {
             vote: ballot.into(),
             prev_log_id: before.map(Into::into),
             entries,
             leader_commit: committed.map(Into::into),
         };
-        Response::Appended(match self.raft.append_entries(asked).await {
+        Response::Appended(match self.raft.append_entries(request).await {
             Ok(AppendEntriesResponse::Success) => Appended::All,
             Ok(AppendEntriesResponse::PartialSuccess(upto)) => Appended::UpTo(upto.map(Into::into)),
             Ok(AppendEntriesResponse::Conflict) => Appended::Conflict,
@@ -299,32 +341,35 @@ impl Inner {
         })
     }
 
-    async fn piece(&self, piece: Piece) -> Response {
-        let Piece {
+    async fn handle_snapshot_chunk(&self, chunk: SnapshotChunk) -> Response {
+        let SnapshotChunk {
             ballot,
             last,
             membership,
             offset,
             bytes,
             done,
-        } = piece;
+        } = chunk;
+
         let end = offset.saturating_add(bytes.0.len() as u64);
         if end > CONTROL_STATE_BYTES_MAX as u64 {
             return unable("this snapshot is larger than a control state may be");
         }
-        let Some(meta) = meta(last, &membership) else {
+        let Some(meta) = chunk_meta(last, &membership) else {
             return unable("this snapshot names no group");
         };
-        self.hears(ballot);
-        let asked = InstallSnapshotRequest {
+
+        self.reset_election_timer(ballot);
+
+        let request = InstallSnapshotRequest {
             vote: ballot.into(),
             meta,
             offset,
             data: bytes.0.to_vec(),
             done,
         };
-        match self.raft.install_snapshot(asked).await {
-            Ok(answer) => Response::Piece(answer.vote.into()),
+        match self.raft.install_snapshot(request).await {
+            Ok(response) => Response::Piece(response.vote.into()),
             Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(_))) => {
                 Response::PieceFromStart
             }
@@ -332,28 +377,38 @@ impl Inner {
         }
     }
 
-    /// Asks the leader for a read index that a majority has confirmed.
-    pub(super) async fn read_index_of(&self, leader: NodeId, within: Duration) -> Option<u64> {
-        match self.link.ask(leader, Request::ReadIndex, within).await {
+    /// Requests a read index from the leader, which first has a majority confirm its leadership.
+    pub(super) async fn request_read_index(
+        &self,
+        leader: NodeId,
+        timeout: Duration,
+    ) -> Option<u64> {
+        match self.link.send(leader, Request::ReadIndex, timeout).await {
             Ok(Response::ReadIndex(next)) => Some(next),
             Ok(_) | Err(_) => None,
         }
     }
 }
 
-fn meta(
-    last: Option<Id>,
+/// Returns the metadata for a snapshot chunk, or `None` if the snapshot is invalid.
+fn chunk_meta(
+    last: Option<EntryId>,
     membership: &MembershipEntry,
 ) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
     // A snapshot without entries would replace nothing.
-    last.and_then(|last| machine::meta(Some(last), membership).ok())
+    let last = last?;
+    machine::snapshot_meta(Some(last), membership).ok()
 }
 
-fn in_order(before: Option<Id>, lines: &[Line]) -> bool {
-    let mut last = before;
-    lines.iter().all(|line| {
-        let follows = line.id.index == last.map_or(0, |id| id.index + 1) && Some(line.id) > last;
-        last = Some(line.id);
-        follows
-    })
+/// Whether the entries follow `before` and each other without gaps, and with increasing ids.
+fn are_consecutive(before: Option<EntryId>, entries: &[LogEntry]) -> bool {
+    let mut previous = before;
+    for entry in entries {
+        let expected_index = previous.map_or(0, |id| id.index + 1);
+        if entry.id.index != expected_index || Some(entry.id) <= previous {
+            return false;
+        }
+        previous = Some(entry.id);
+    }
+    true
 }

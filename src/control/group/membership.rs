@@ -14,36 +14,42 @@ use ringfort_proto::control::voters;
 use ringfort_proto::control::voters::{Candidate, Change, Present};
 
 /// How long to wait for one membership change before planning again.
-const CONTROL_CHANGE_WAIT: Duration = Duration::from_secs(5);
-/// Entries that a learner may lack and still become a voter, to allow for those in flight.
-const CONTROL_CAUGHT_UP: u64 = 16;
+const CONTROL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most entries that a learner may lack and still become a voter. This allows for entries in
+/// flight.
+const CONTROL_LEARNER_LAG_MAX: u64 = 16;
 
 impl Group {
-    /// Call this on every node every few seconds and whenever members or their liveness change,
-    /// because it tracks how long voters are down. The leader makes the next membership change, if
-    /// any, and returns it. After an error the change may still commit.
+    /// Makes the next membership change if this node is the leader and one is needed, and returns
+    /// that change. After an error the change may still commit.
+    ///
+    /// Call this on every node every few seconds, and whenever members or their liveness change,
+    /// because it also tracks how long voters are down.
     pub async fn reconcile(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
         live: &BTreeSet<NodeId>,
     ) -> Result<Option<Change>, String> {
-        let down_ms = self.0.count_down(members, live);
-        if self.0.leads().is_none() {
+        let down_ms = self.0.track_downtime(members, live);
+        if self.0.leader_ballot().is_none() {
             return Ok(None);
         }
-        let Some(change) = voters::next_change(members, &down_ms, &self.0.present(), self.0.me)
+
+        let Some(change) =
+            voters::next_change(members, &down_ms, &self.0.current_membership(), self.0.me)
         else {
             return Ok(None);
         };
-        match timeout(CONTROL_CHANGE_WAIT, self.0.make(&change)).await {
+
+        match timeout(CONTROL_CHANGE_TIMEOUT, self.0.apply_change(&change)).await {
             Ok(Ok(())) => {
                 tracing::info!(?change, "the control group changed");
                 Ok(Some(change))
             }
             Ok(Err(reason)) => Err(reason),
-            Err(_late) => Err(format!(
+            Err(_elapsed) => Err(format!(
                 "{change:?} was not committed within {} s",
-                CONTROL_CHANGE_WAIT.as_secs()
+                CONTROL_CHANGE_TIMEOUT.as_secs()
             )),
         }
     }
@@ -61,50 +67,54 @@ impl Group {
             .filter(|voter| **voter != self.0.me && !live.contains(voter))
             .copied()
             .collect();
+
         voters::may_remove(state, node, &voters, &down)
     }
 }
 
 impl Inner {
-    fn count_down(
+    /// Updates which members are down, and returns for how many milliseconds each has been down.
+    fn track_downtime(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
         live: &BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, u64> {
         let now = time::mono();
-        let mut down = self.down.lock();
-        let gone = |node: &NodeId| *node != self.me && !live.contains(node);
-        down.retain(|node, _| members.contains_key(node) && gone(node));
-        for node in members.keys().filter(|node| gone(node)) {
+        let mut down = self.down_since.lock();
+
+        let is_down = |node: &NodeId| *node != self.me && !live.contains(node);
+        down.retain(|node, _| members.contains_key(node) && is_down(node));
+        for node in members.keys().filter(|node| is_down(node)) {
             down.entry(*node).or_insert(now);
         }
+
         let ms = |since| time::millis(now.saturating_duration_since(since));
         down.iter()
             .map(|(node, since)| (*node, ms(*since)))
             .collect()
     }
 
-    fn present(&self) -> Present {
+    /// Returns the current voters and learners, and the learners that have caught up.
+    fn current_membership(&self) -> Present {
         let metrics = self.metrics();
         let members = self.members();
-        let enough = metrics
+
+        let caught_up_index = metrics
             .last_log_index
             .unwrap_or_default()
-            .saturating_sub(CONTROL_CAUGHT_UP);
+            .saturating_sub(CONTROL_LEARNER_LAG_MAX);
         let replication = metrics.replication.unwrap_or_default();
-        let has_enough = |node: &u64| {
-            replication
-                .get(node)
-                .copied()
-                .flatten()
-                .is_some_and(|last| last.index >= enough)
+        let is_caught_up = |node: &u64| match replication.get(node) {
+            Some(Some(last)) => last.index >= caught_up_index,
+            Some(None) | None => false,
         };
+
         Present {
             voters: members.nodes(),
             caught_up: members
                 .learners
                 .iter()
-                .filter(|node| has_enough(node))
+                .filter(|node| is_caught_up(node))
                 .copied()
                 .map(NodeId)
                 .collect(),
@@ -112,12 +122,12 @@ impl Inner {
         }
     }
 
-    async fn make(&self, change: &Change) -> Result<(), String> {
+    async fn apply_change(&self, change: &Change) -> Result<(), String> {
         if !self.begin_branch().await {
             return Err("this node no longer leads".to_owned());
         }
 
-        let made = match change {
+        let result = match change {
             Change::AddLearner(node) => self.raft.add_learner(node.0, EmptyNode {}, false).await,
             Change::SetVoters(nodes) => {
                 let voters = nodes.iter().map(|node| node.0).collect();
@@ -131,6 +141,6 @@ impl Inner {
                     .await
             }
         };
-        made.map(drop).map_err(|error| error.to_string())
+        result.map(drop).map_err(|error| error.to_string())
     }
 }

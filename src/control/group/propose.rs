@@ -1,5 +1,6 @@
-//! Sends a command to the leader, once. The leader checks it against all committed state and logs
-//! it only if it changes something. This node shows the change before the caller gets the result.
+//! Sends a command to the leader, which accepts it at most once. The leader checks the command
+//! against all committed state, and logs it only if it changes something. The proposing node
+//! applies the change before the caller gets the result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +23,12 @@ use ringfort_proto::control::{Applied, Command, State};
 impl Consensus for Group {
     fn propose(&self, command: Command) -> Proposal<'_> {
         let inner = Arc::clone(&self.0);
-        // A separate task, so that the command continues if the caller is dropped.
-        let under_way = spawn(
+        // The proposal runs in its own task, so that it continues if the caller is dropped.
+        let task = spawn(
             "control command",
             async move { inner.propose(command).await },
         );
-        Box::pin(async move { under_way.await.unwrap_or(Err(ProposeError::Unknown)) })
+        Box::pin(async move { task.await.unwrap_or(Err(ProposeError::Unknown)) })
     }
 
     fn view(&self) -> (u64, Arc<State>) {
@@ -53,19 +54,23 @@ impl Group {
         let unavailable = |reason: &str| ProposeError::Unavailable {
             reason: reason.to_owned(),
         };
+
         let next = match inner.leader() {
             Some(leader) if leader == inner.me.0 => inner
                 .read_index(time::mono() + CONTROL_TIMEOUT)
                 .await
                 .map_err(|_unconfirmed| unavailable(NO_MAJORITY))?,
-            Some(_) | None if !inner.hears_leader() => return Err(unavailable(NO_LEADER)),
+            Some(_) | None if !inner.has_live_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
-                let next = inner.read_index_of(NodeId(leader), CONTROL_TIMEOUT).await;
+                let next = inner
+                    .request_read_index(NodeId(leader), CONTROL_TIMEOUT)
+                    .await;
                 next.ok_or_else(|| unavailable("its leader does not answer"))?
             }
         };
-        if inner.shows(next, CONTROL_COMMIT_WAIT).await {
+
+        if inner.wait_until_applied(next, CONTROL_COMMIT_WAIT).await {
             Ok(())
         } else {
             Err(unavailable("this node's copy is behind"))
@@ -73,29 +78,33 @@ impl Group {
     }
 }
 
+// These reasons complete the message of `ProposeError::Unavailable`, so "it" is the control group.
 const NO_LEADER: &str = "it has no leader";
 const NO_MAJORITY: &str = "no majority of its voters answers";
 const TOO_MANY: &str = "too many changes are under way";
 const TOO_LARGE: &str = "this change is too large";
 const SLOW_DISK: &str = "the disk of its leader does not answer";
-const ENDING: &str = "its leader is stopping";
+const STOPPING: &str = "its leader is stopping";
 
 fn unavailable(reason: &str) -> Proposed {
     Proposed::Unavailable(reason.to_owned())
 }
 
-fn left(deadline: Instant) -> Duration {
+fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(time::mono())
 }
 
 impl Inner {
+    /// Proposes a command on this node or forwards it to the leader. It retries only while no
+    /// leader has accepted the command.
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
         let deadline = time::mono() + CONTROL_TIMEOUT;
-        let Ok(_place) = Arc::clone(&self.places).try_acquire_owned() else {
+        let Ok(_permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
             return Err(ProposeError::Unavailable {
                 reason: TOO_MANY.to_owned(),
             });
         };
+
         let bytes = codec::seal(0, b"", &command).len();
         if bytes > CONTROL_COMMAND_BYTES_MAX {
             return Err(ProposeError::Unavailable {
@@ -106,15 +115,18 @@ impl Inner {
         loop {
             let leader = self.leader();
             let proposed = match leader {
-                Some(leader) if leader == self.me.0 => self.lead(command.clone(), deadline).await,
-                Some(leader) if self.hears_leader() => {
+                Some(leader) if leader == self.me.0 => {
+                    self.propose_as_leader(command.clone(), deadline).await
+                }
+                Some(leader) if self.has_live_leader() => {
                     self.forward(leader, command.clone(), deadline).await
                 }
                 Some(_) | None => Proposed::NotLeader,
             };
+
             match proposed {
                 Proposed::Done { applied, next }
-                    if self.shows(next, self.commit_wait(bytes)).await =>
+                    if self.wait_until_applied(next, self.commit_wait(bytes)).await =>
                 {
                     return Ok(applied);
                 }
@@ -122,9 +134,9 @@ impl Inner {
                 Proposed::Refused(refused) => return Err(ProposeError::Refused(refused)),
                 Proposed::NoSpace => return Err(ProposeError::NoSpace),
                 Proposed::Unavailable(reason) => return Err(ProposeError::Unavailable { reason }),
-                // No node has accepted it yet, and a leader may still be elected in time.
-                Proposed::NotLeader if left(deadline).is_zero() => {
-                    let reason = if self.hears_leader() {
+                // No node has accepted the command, so it is safe to retry until the deadline.
+                Proposed::NotLeader if time_left(deadline).is_zero() => {
+                    let reason = if self.has_live_leader() {
                         NO_MAJORITY
                     } else {
                         NO_LEADER
@@ -133,26 +145,30 @@ impl Inner {
                         reason: reason.to_owned(),
                     });
                 }
-                Proposed::NotLeader => self.await_leader(leader, deadline).await,
+                Proposed::NotLeader => self.wait_for_new_leader(leader, deadline).await,
             }
         }
     }
 
     /// Waits for a new leader, but only briefly, because the old one may become reachable again.
-    async fn await_leader(&self, before: Option<u64>, deadline: Instant) {
+    async fn wait_for_new_leader(&self, previous: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
-        let other = metrics.wait_for(|metrics| {
-            metrics.current_leader.is_some() && metrics.current_leader != before
+        let new_leader = metrics.wait_for(|metrics| {
+            metrics.current_leader.is_some() && metrics.current_leader != previous
         });
-        let _in_time = timeout(CONTROL_HEARTBEAT.min(left(deadline)), other).await;
+        let _changed_or_elapsed =
+            timeout(CONTROL_HEARTBEAT.min(time_left(deadline)), new_leader).await;
     }
 
+    /// Sends a command to the leader. Without a response, the result is `Unknown`.
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> Proposed {
         let bytes = command.to_bytes();
-        let within = left(deadline) + self.commit_wait(bytes.len());
+        let response_timeout = time_left(deadline) + self.commit_wait(bytes.len());
+        let request = Request::Propose(Blob(bytes.into()));
+
         match self
             .link
-            .ask(NodeId(leader), Request::Propose(Blob(bytes.into())), within)
+            .send(NodeId(leader), request, response_timeout)
             .await
         {
             Ok(Response::Proposed(proposed)) => proposed,
@@ -164,28 +180,35 @@ impl Inner {
     }
 
     /// Handles a forwarded command as the leader. It continues even if the sender stops waiting.
-    pub(super) async fn lead_detached(self: &Arc<Self>, command: Command) -> Proposed {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+    pub(super) async fn propose_forwarded(self: &Arc<Self>, command: Command) -> Proposed {
+        let Ok(permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
             return unavailable(TOO_MANY);
         };
+
         let inner = Arc::clone(self);
-        let led = spawn("control command", async move {
-            let _place = place;
-            inner.lead(command, time::mono() + CONTROL_TIMEOUT).await
+        let task = spawn("control command", async move {
+            let _permit = permit;
+            inner
+                .propose_as_leader(command, time::mono() + CONTROL_TIMEOUT)
+                .await
         });
-        led.await.unwrap_or(Proposed::Unknown)
+        task.await.unwrap_or(Proposed::Unknown)
     }
 
-    async fn lead(self: &Arc<Self>, command: Command, deadline: Instant) -> Proposed {
+    /// Validates a command, appends it to the log and waits for its commit.
+    async fn propose_as_leader(self: &Arc<Self>, command: Command, deadline: Instant) -> Proposed {
         let bytes = codec::seal(0, b"", &command).len();
         if bytes > CONTROL_COMMAND_BYTES_MAX {
             return unavailable(TOO_LARGE);
         }
-        if let Err(not) = self.confirm(deadline).await {
-            return not;
+
+        if let Err(failure) = self.confirm_leadership(deadline).await {
+            return failure;
         }
-        // This state includes everything acked. The clone shares the parts that the command does
-        // not change.
+
+        // Try the command on a clone first, so that a refusal or a no-op is not logged. The state
+        // includes everything acked, and the clone shares the parts that the command does not
+        // change.
         let (next, mut state) = {
             let view = self.view.borrow();
             (view.next, State::clone(&view.state))
@@ -200,19 +223,24 @@ impl Inner {
             }
             Ok(_) => {}
         }
-        match timeout(left(deadline), self.log.has_room(bytes)).await {
+
+        // Reserve space first, because the log would retry an append on a full disk indefinitely.
+        match timeout(time_left(deadline), self.log.reserve_space(bytes)).await {
             Ok(Some(true)) => {}
             Ok(Some(false)) => return Proposed::NoSpace,
-            Ok(None) => return unavailable(ENDING),
-            Err(_late) => return unavailable(SLOW_DISK),
+            Ok(None) => return unavailable(STOPPING),
+            Err(_elapsed) => return unavailable(SLOW_DISK),
         }
-        // The command is not logged if this fails.
+
+        // A leader begins its branch of the history before its first command. The command is not
+        // logged if this fails.
         if timeout(self.commit_wait(0), self.begin_branch()).await != Ok(true) {
-            return self.not_confirmed();
+            return self.unconfirmed_failure();
         }
 
         let written = timeout(self.commit_wait(bytes), self.raft.client_write(command)).await;
         self.snapshot_if_due();
+
         match written {
             Ok(Ok(written)) => match written.data {
                 Some(Ok(applied)) => Proposed::Done {
@@ -222,70 +250,75 @@ impl Inner {
                 Some(Err(refused)) => Proposed::Refused(refused),
                 None => Proposed::Unknown,
             },
-            // It may have been logged before leadership was lost, so another leader may commit it.
+            // The command may have been logged before leadership was lost, so another leader may
+            // commit it.
             Ok(Err(_)) | Err(_) => Proposed::Unknown,
         }
     }
 
-    /// How long a command of this size may take to be replicated, behind the entries that are under
-    /// way.
+    /// How long a command of this size may take to be replicated, behind the uncommitted entries.
     fn commit_wait(&self, bytes: usize) -> Duration {
         CONTROL_COMMIT_WAIT + transfer_time(bytes + self.log.uncommitted_bytes())
     }
 
     /// Waits until a majority confirms that this node leads, and it has applied everything
     /// committed before.
-    async fn confirm(&self, deadline: Instant) -> Result<(), Proposed> {
+    async fn confirm_leadership(&self, deadline: Instant) -> Result<(), Proposed> {
         let next = self.read_index(deadline).await?;
-        if self.shows(next, left(deadline)).await {
+        if self.wait_until_applied(next, time_left(deadline)).await {
             Ok(())
         } else {
-            Err(self.not_confirmed())
+            Err(self.unconfirmed_failure())
         }
     }
 
     /// Waits until a majority confirms that this node leads. Returns an index after all that was
     /// committed before.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, Proposed> {
-        let began = time::mono();
-        while !left(deadline).is_zero() {
+        let started_at = time::mono();
+        while !time_left(deadline).is_zero() {
             let retry_at = time::mono() + CONTROL_HEARTBEAT;
-            match timeout(left(deadline), self.raft.get_read_log_id()).await {
+            match timeout(time_left(deadline), self.raft.get_read_log_id()).await {
                 Ok(Ok((read, _))) => return Ok(read.map_or(0, |id| id.index + 1)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => {
                     return Err(Proposed::NotLeader);
                 }
-                Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(ENDING)),
+                Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(STOPPING)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) | Err(_) => {}
             }
 
-            tokio::time::sleep(left(retry_at.min(deadline))).await;
-            if let Some(next) = self.read_index_confirmed_since(began) {
+            tokio::time::sleep(time_left(retry_at.min(deadline))).await;
+            if let Some(next) = self.read_index_confirmed_since(started_at) {
                 return Ok(next);
             }
         }
-        Err(self.not_confirmed())
+        Err(self.unconfirmed_failure())
     }
 
-    /// openraft ignores responses that take longer than a heartbeat interval, but they confirm the
-    /// lead just as well.
-    fn read_index_confirmed_since(&self, began: Instant) -> Option<u64> {
-        let ballot = self.leads()?;
-        self.matched
-            .held_since(ballot, &self.members(), time::mono())
-            .filter(|since| *since >= began)?;
+    /// Returns a read index if a majority has confirmed this leader since `started_at`. openraft
+    /// ignores responses that take longer than a heartbeat interval, but they confirm the
+    /// leadership just as well.
+    fn read_index_confirmed_since(&self, started_at: Instant) -> Option<u64> {
+        let ballot = self.leader_ballot()?;
+        let confirmed_at =
+            self.match_indexes
+                .majority_confirmed_at(ballot, &self.members(), time::mono())?;
+        if confirmed_at < started_at {
+            return None;
+        }
 
-        // Only an entry of its own term shows that a leader knows all that its predecessors have
-        // committed.
-        let committed = self
-            .log
-            .committed()
-            .filter(|id| (id.term, id.node) == (ballot.term, ballot.node))?;
+        // A leader knows all that its predecessors have committed only after it has committed an
+        // entry of its own term.
+        let committed = self.log.committed()?;
+        if (committed.term, committed.node) != (ballot.term, ballot.node) {
+            return None;
+        }
         Some(committed.index + 1)
     }
 
-    fn not_confirmed(&self) -> Proposed {
-        unavailable(if self.log.stalled() >= CONTROL_HEARTBEAT {
+    /// Returns the failure for a leadership that was not confirmed in time, with the likely cause.
+    fn unconfirmed_failure(&self) -> Proposed {
+        unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT {
             SLOW_DISK
         } else {
             NO_MAJORITY

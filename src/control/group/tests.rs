@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::{Birth, Group};
+use super::{Group, StartMode};
 use crate::consensus::{Consensus, ProposeError};
 use crate::lane::{Call, LaneError, RaftLane};
 use ringfort_base::id::{ClusterId, NodeId};
@@ -192,7 +192,7 @@ impl Cluster {
     /// One node alone, with its first command.
     async fn of_one() -> Self {
         let mut cluster = Self::default();
-        let group = cluster.start(1, Birth::Found(birth(1))).await;
+        let group = cluster.start(1, StartMode::Found(birth(1))).await;
         group.propose(begin()).await.unwrap();
         cluster
     }
@@ -201,7 +201,7 @@ impl Cluster {
     async fn of(nodes: u64) -> Self {
         let mut cluster = Self::of_one().await;
         for node in 2..=nodes {
-            cluster.start(node, Birth::Join(birth(node))).await;
+            cluster.start(node, StartMode::Join(birth(node))).await;
         }
         cluster.set_members(&(1..=nodes).collect::<Vec<_>>()).await;
         cluster
@@ -211,11 +211,11 @@ impl Cluster {
         self.dirs[&node].path().join("control")
     }
 
-    async fn start(&mut self, node: u64, birth: Birth) -> Group {
+    async fn start(&mut self, node: u64, birth: StartMode) -> Group {
         self.start_with(node, birth, VoteGuard::Kept).await
     }
 
-    async fn start_with(&mut self, node: u64, birth: Birth, vote_guard: VoteGuard) -> Group {
+    async fn start_with(&mut self, node: u64, birth: StartMode, vote_guard: VoteGuard) -> Group {
         if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
@@ -258,7 +258,7 @@ impl Cluster {
 
     async fn restart(&mut self, node: u64) -> Group {
         self.kill(node).await;
-        self.start(node, Birth::Known).await
+        self.start(node, StartMode::Known).await
     }
 
     /// The one that all who run take for the leader.
@@ -380,7 +380,7 @@ fn agreed(among: &[Group]) -> Option<u64> {
         .copied()
         .flatten()
         .filter(|_| leaders.len() == 1)?;
-    let leads = |group: &Group| group.0.me == leader && group.0.leads().is_some();
+    let leads = |group: &Group| group.0.me == leader && group.0.leader_ballot().is_some();
     among.iter().any(leads).then_some(leader.0)
 }
 

@@ -1,42 +1,46 @@
 //! Runs the periodic work of the group: elections, heartbeats of a leader with a slow disk, queries
-//! for the leader's progress, and snapshots. It ends the process if the group has stopped by
-//! itself.
+//! for the leader's progress, comparisons of histories, and snapshots. The ticker ends the process
+//! if Raft has stopped with a fatal error.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::group::divergence::COMPARE_EVERY;
-use crate::group::{Inner, draw, ended, spawn};
+use crate::group::divergence::COMPARE_INTERVAL;
+use crate::group::{Inner, raft_stopped, random_u64, spawn};
 use crate::message::{Request, Response};
-use crate::types::Members;
+use crate::types::{Ballot, Members};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
 use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::Step;
 
-/// How often a node asks the leader for its progress. Operator access needs a response at most two
+/// How often a node requests the leader's progress. Operator access needs a response at most two
 /// seconds old, so three may be lost.
-const CONTROL_CONTACT_EVERY: Duration = Duration::from_millis(500);
-/// While no election can be due sooner, and the leader waits for no write.
-const CONTROL_TICK_CALM: Duration = Duration::from_millis(250);
-/// A single node only needs to check for snapshots.
+const CONTROL_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
+/// The tick interval while no election can be due sooner, and the leader is not waiting for a
+/// write.
+const CONTROL_TICK_IDLE: Duration = Duration::from_millis(250);
+/// The tick interval of a single node, which only needs to check for snapshots.
 const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
 
 /// Runs until the group is closed or dropped.
-pub async fn keep(group: Weak<Inner>) {
-    let mut due = Due::default();
+pub async fn run(group: Weak<Inner>) {
+    let mut ticker = Ticker::default();
     loop {
         let Some(group) = group.upgrade() else { return };
         if group.closing.load(Ordering::Relaxed) {
             return;
         }
         if let Err(fatal) = group.raft.metrics().borrow().running_state.clone() {
-            group.poison.fire(&ended(fatal));
+            group.poison.trigger(&raft_stopped(fatal));
             return;
         }
-        let pause = due.look(&group);
+
+        let pause = ticker.tick(&group);
+
+        // Release the group before the pause, so that the ticker does not keep it alive.
         drop(group);
         tick::next(pause).await;
     }
@@ -44,28 +48,33 @@ pub async fn keep(group: Weak<Inner>) {
 
 /// The last known leader, and when each periodic request was last sent.
 #[derive(Default)]
-struct Due {
+struct Ticker {
     leader: Option<u64>,
-    asked: Option<Instant>,
-    told: Option<Instant>,
-    compared: Option<Instant>,
+    contact_requested_at: Option<Instant>,
+    heartbeat_sent_at: Option<Instant>,
+    compared_at: Option<Instant>,
 }
 
-fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
+/// Whether `interval` has passed since `last`. If so, `last` is set to the current time.
+fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
     let now = time::mono();
-    // The last tick may have been late.
-    let due =
-        last.is_none_or(|last| now.saturating_duration_since(last) + CONTROL_TICK / 2 >= every);
-    if due {
-        *last = Some(now);
+
+    // Allow half a tick of slack, because the last tick may have been late.
+    if let Some(last) = *last
+        && now.saturating_duration_since(last) + CONTROL_TICK / 2 < interval
+    {
+        return false;
     }
-    due
+
+    *last = Some(now);
+    true
 }
 
-impl Due {
+impl Ticker {
     /// Runs the work that is due, and returns the time until the next tick.
-    fn look(&mut self, group: &Arc<Inner>) -> Duration {
+    fn tick(&mut self, group: &Arc<Inner>) -> Duration {
         group.snapshot_if_due();
+
         let leader = group.leader();
         if leader != self.leader {
             self.leader = leader;
@@ -75,91 +84,123 @@ impl Due {
                 "the control group has another leader"
             );
         }
+
         let members = group.members();
         group.update_vote_guard();
-        if !group.hears_leader() && is_due(&mut self.compared, COMPARE_EVERY) {
-            for peer in others(group, &members)
-                .into_iter()
-                .map(NodeId)
-                .filter(|peer| group.link.is_up_to_date(*peer))
-            {
-                spawn("control contact", Arc::clone(group).compare_with(peer));
+
+        // A node may lack a leader because its peers have another history.
+        if !group.has_live_leader() && is_due(&mut self.compared_at, COMPARE_INTERVAL) {
+            for peer in other_voters(group, &members).into_iter().map(NodeId) {
+                if group.link.supports_level_four(peer) {
+                    spawn("control contact", Arc::clone(group).compare_with(peer));
+                }
             }
         }
 
-        let Some(ballot) = group.leads() else {
-            if group.vote_guard().may_vote() {
-                elect(group, &members);
-            }
-            if let Some(leader) = leader.filter(|_| is_due(&mut self.asked, CONTROL_CONTACT_EVERY))
-            {
-                spawn("control contact", ask_contact(Arc::clone(group), leader));
-            }
-            let is_calm = leader.is_some()
-                && group.vote_guard().may_vote()
-                && members != Members::sole(group.me.0)
-                && group
-                    .campaign()
-                    .hears_leader((Uptime::now() + CONTROL_TICK_CALM).as_millis());
-            return if is_calm {
-                CONTROL_TICK_CALM
-            } else {
-                CONTROL_TICK
-            };
-        };
-        group.campaign().voted(Uptime::now().as_millis(), draw());
-        let stalled = group.log.stalled();
-        if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled)
-            && is_due(&mut self.told, CONTROL_HEARTBEAT)
+        match group.leader_ballot() {
+            Some(ballot) => self.tick_as_leader(group, &members, ballot),
+            None => self.tick_as_follower(group, &members, leader),
+        }
+    }
+
+    /// Runs the work of a node that does not lead, and returns the time until the next tick.
+    fn tick_as_follower(
+        &mut self,
+        group: &Arc<Inner>,
+        members: &Members,
+        leader: Option<u64>,
+    ) -> Duration {
+        if group.vote_guard().may_vote() {
+            tick_election_timer(group, members);
+        }
+
+        if let Some(leader) = leader
+            && is_due(&mut self.contact_requested_at, CONTROL_CONTACT_INTERVAL)
         {
-            // openraft sends no heartbeats while it waits for the disk.
-            for to in others(group, &members) {
-                tell(group, to, Request::StillLeads(ballot));
+            spawn(
+                "control contact",
+                request_contact(Arc::clone(group), leader),
+            );
+        }
+
+        // A long pause is safe if the leader's lease outlasts it.
+        let is_idle = leader.is_some()
+            && group.vote_guard().may_vote()
+            && *members != Members::sole(group.me.0)
+            && group
+                .election_timer()
+                .hears_leader((Uptime::now() + CONTROL_TICK_IDLE).as_millis());
+        if is_idle {
+            CONTROL_TICK_IDLE
+        } else {
+            CONTROL_TICK
+        }
+    }
+
+    /// Runs the work of the leader, and returns the time until the next tick.
+    fn tick_as_leader(
+        &mut self,
+        group: &Arc<Inner>,
+        members: &Members,
+        ballot: Ballot,
+    ) -> Duration {
+        // Keep restarting the election timer, so that a deposed leader waits before it campaigns.
+        group
+            .election_timer()
+            .voted(Uptime::now().as_millis(), random_u64());
+
+        // openraft sends no heartbeats while it waits for the disk, so send them here.
+        let stalled_for = group.log.stalled_for();
+        if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled_for)
+            && is_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT)
+        {
+            for to in other_voters(group, members) {
+                spawn_heartbeat(group, to, Request::StillLeads(ballot));
             }
         }
-        let alone = members == Members::sole(group.me.0);
-        if alone {
+
+        if *members == Members::sole(group.me.0) {
             CONTROL_TICK_ALONE
-        } else if stalled.is_zero() {
-            CONTROL_TICK_CALM
+        } else if stalled_for.is_zero() {
+            CONTROL_TICK_IDLE
         } else {
             CONTROL_TICK
         }
     }
 }
 
-fn others(group: &Inner, members: &Members) -> Vec<u64> {
-    let mut all: Vec<_> = members
+fn other_voters(group: &Inner, members: &Members) -> Vec<u64> {
+    let mut voters: Vec<_> = members
         .voters
         .iter()
         .flatten()
         .copied()
         .filter(|node| *node != group.me.0)
         .collect();
-    all.sort_unstable();
-    all.dedup();
-    all
+    voters.sort_unstable();
+    voters.dedup();
+    voters
 }
 
-fn elect(group: &Arc<Inner>, members: &Members) {
-    let step = group
-        .campaign()
-        .tick(Uptime::now().as_millis(), &members.nodes(), draw());
+/// Advances the election timer, and starts a pre-vote or an election if one is due.
+fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
+    let step =
+        group
+            .election_timer()
+            .tick(Uptime::now().as_millis(), &members.nodes(), random_u64());
+
     match step {
         None => {}
-        Some(Step::Elect) => stand(group),
+        Some(Step::Elect) => start_election(group),
         Some(Step::Ask { attempt }) => {
-            for to in others(group, members) {
-                spawn(
-                    "election",
-                    ask_whether_it_hears(Arc::clone(group), to, attempt),
-                );
+            for to in other_voters(group, members) {
+                spawn("election", request_pre_vote(Arc::clone(group), to, attempt));
             }
         }
     }
 }
 
-fn stand(group: &Arc<Inner>) {
+fn start_election(group: &Arc<Inner>) {
     let group = Arc::clone(group);
     spawn("election", async move {
         tracing::info!("no leader of the control group is heard; this node stands for election");
@@ -167,47 +208,66 @@ fn stand(group: &Arc<Inner>) {
     });
 }
 
-async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
-    let ask = Request::HearLeader { last: group.last() };
-    let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE).await;
-    if matches!(answer, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
+/// Requests one voter's pre-vote, and starts the election if that completes a majority.
+async fn request_pre_vote(group: Arc<Inner>, to: u64, attempt: u64) {
+    let request = Request::HearLeader { last: group.last() };
+    let response = group.link.send(NodeId(to), request, CONTROL_LEASE).await;
+
+    if matches!(response, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
-        let step = group.campaign().hears_none(
+        let step = group.election_timer().hears_none(
             NodeId(to),
             attempt,
             Uptime::now().as_millis(),
             &voters,
-            draw(),
+            random_u64(),
         );
         if step == Some(Step::Elect) {
-            stand(&group);
+            start_election(&group);
         }
     }
 }
 
-/// The age is subtracted from the time of the request, so the contact time is a lower bound.
-async fn ask_contact(group: Arc<Inner>, leader: u64) {
-    let asked = time::mono();
-    if let Ok(Response::Contact { age_ms, next }) = group
+/// Requests the leader's last contact with a majority, and records it. The reported age is
+/// subtracted from the time of the request, so the contact time is a lower bound.
+async fn request_contact(group: Arc<Inner>, leader: u64) {
+    let sent_at = time::mono();
+    let response = group
         .link
-        .ask(NodeId(leader), Request::Contact, 2 * CONTROL_CONTACT_EVERY)
-        .await
-        && let Some(at) = asked.checked_sub(Duration::from_millis(age_ms))
+        .send(
+            NodeId(leader),
+            Request::Contact,
+            2 * CONTROL_CONTACT_INTERVAL,
+        )
+        .await;
+    let Ok(Response::Contact { age_ms, next }) = response else {
+        return;
+    };
+    let Some(contact_at) = sent_at.checked_sub(Duration::from_millis(age_ms)) else {
+        return;
+    };
+
+    // The contact counts only once this node has applied what the leader had committed.
+    let mut contact = group.contact.lock();
+    let applied = group.next_to_apply();
+    if applied >= next {
+        contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
+    } else if contact
+        .pending
+        .is_none_or(|(_, required)| required <= applied)
     {
-        let mut contact = group.contact.lock();
-        let shown = group.next();
-        if shown >= next {
-            contact.at = contact.at.max(Some(at));
-        } else if contact.when.is_none_or(|(_, needs)| needs <= shown) {
-            contact.at = contact.at.max(contact.when.map(|(at, _)| at));
-            contact.when = Some((at, next));
-        }
+        // A pending contact is replaced only after it is confirmed. Otherwise a node that always
+        // lags slightly would never confirm one.
+        let previous_at = contact.pending.map(|(previous_at, _)| previous_at);
+        contact.confirmed_at = contact.confirmed_at.max(previous_at);
+        contact.pending = Some((contact_at, next));
     }
 }
 
-fn tell(group: &Arc<Inner>, to: u64, ask: Request) {
+/// Sends a heartbeat request in the background, and ignores the response.
+fn spawn_heartbeat(group: &Arc<Inner>, to: u64, request: Request) {
     let link = Arc::clone(&group.link);
     spawn("heartbeat", async move {
-        link.ask(NodeId(to), ask, CONTROL_HEARTBEAT).await
+        link.send(NodeId(to), request, CONTROL_HEARTBEAT).await
     });
 }

@@ -1,6 +1,6 @@
 //! The vote guard stops a node from voting while it may have lost earlier votes or entries
-//! (`proto::cluster::durability::VoteGuard`). `node` detects such a loss by asking peers what they
-//! remember of this node's journals.
+//! (`proto::cluster::durability::VoteGuard`). The crate `node` detects such a loss by comparing
+//! this node's journals with what its peers have recorded about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +18,7 @@ impl Group {
         self.0.members().voters != Members::sole(self.0.me.0).voters
     }
 
-    /// The number of the last durable group of its journal.
+    /// The number of the last durable group of the control journal.
     pub fn durable_group(&self) -> u64 {
         self.0.log.durable_group()
     }
@@ -31,38 +31,42 @@ impl Group {
         self.0.set_vote_guard(vote_guard);
     }
 
-    /// One more than the highest term of all other voters, or `None` unless all of them respond.
-    pub async fn floor(&self, within: Duration) -> Option<u64> {
-        let (voters, statuses) = self.survey(within).await;
+    /// Returns the lowest term in which this node cannot have voted: one more than the highest term
+    /// of all other voters. Returns `None` unless all of them respond.
+    pub async fn term_floor(&self, timeout: Duration) -> Option<u64> {
+        let (voters, statuses) = self.poll_voters(timeout).await;
         if !voters.iter().all(|node| statuses.contains_key(node)) {
             return None;
         }
+
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// The other voters according to a peer whose log is newer than this node's, if one responds.
-    pub async fn newer_voters(&self, within: Duration) -> Option<BTreeSet<NodeId>> {
-        let (voters, statuses) = self.survey(within).await;
-        statuses
-            .values()
-            .any(|status| status.last > self.0.last())
-            .then_some(voters)
+    /// Returns the other voters according to a peer whose log is newer than this node's, if such a
+    /// peer responds.
+    pub async fn newer_voters(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
+        let (voters, statuses) = self.poll_voters(timeout).await;
+        let has_newer_peer = statuses.values().any(|status| status.last > self.0.last());
+        has_newer_peer.then_some(voters)
     }
 
-    /// Asks the other voters for their status. Returns those that the newest response names, and
-    /// all responses.
+    /// Requests the status of the other voters. Returns the voters according to the peer with the
+    /// newest log, and all responses.
     ///
-    /// This node's own list may be outdated, and it must not wait for a voter that was replaced.
-    async fn survey(&self, within: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
+    /// This node's own list of voters may be outdated, and it must not wait for a voter that was
+    /// replaced.
+    async fn poll_voters(&self, timeout: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
-        let mut voters = self.others(&self.0.members());
+        let mut voters = self.other_voters(&self.0.members());
+
         loop {
             let missing = voters
                 .iter()
                 .copied()
                 .filter(|node| !statuses.contains_key(node));
-            let ask = async |node| Some((node, self.status_of(node, within).await.ok()?));
-            let responses: Vec<(NodeId, Status)> = join_all(missing.map(ask))
+            let request_status =
+                async |node| Some((node, self.status_of(node, timeout).await.ok()?));
+            let responses: Vec<(NodeId, Status)> = join_all(missing.map(request_status))
                 .await
                 .into_iter()
                 .flatten()
@@ -71,14 +75,15 @@ impl Group {
                 return (voters, statuses);
             }
 
+            // The newest log may name further voters, which the next round polls.
             statuses.extend(responses);
             if let Some(newest) = statuses.values().max_by_key(|status| status.last) {
-                voters = self.others(&newest.members);
+                voters = self.other_voters(&newest.members);
             }
         }
     }
 
-    fn others(&self, members: &Members) -> BTreeSet<NodeId> {
+    fn other_voters(&self, members: &Members) -> BTreeSet<NodeId> {
         members
             .voters
             .iter()
@@ -106,8 +111,9 @@ impl Inner {
         }
     }
 
-    /// The lowest ballot that this node accepts, because it may have promised that before the loss.
-    pub(super) fn promised(&self) -> Option<Ballot> {
+    /// The lowest ballot that this node accepts while it catches up. It may have voted in any
+    /// earlier term before it lost its data.
+    pub(super) fn promised_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { floor } => Some(Ballot {
                 term: floor,

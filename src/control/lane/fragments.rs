@@ -1,6 +1,6 @@
-//! Sends a large request in fragments, a few at a time. In one piece it would occupy a slow line
-//! for seconds. Heartbeats and pings would wait behind it, so the leader would lose its lead, and
-//! the connection would count as dead.
+//! Sends a large request in fragments, a few at a time. In one piece the request would occupy a
+//! slow link for seconds. Heartbeats and pings would wait behind it, so the leader would lose its
+//! leadership, and the connection would be considered dead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,35 +8,39 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
-use crate::group::draw;
+use crate::group::random_u64;
 use crate::lane::{LaneError, RaftLane, exchange};
-use crate::message::{CONTROL_WORD_BYTES_MAX, Request, RequestFrame, Response};
+use crate::message::{CONTROL_MESSAGE_BYTES_MAX, Request, RequestFrame, Response};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
+/// The size of a fragment. A request up to this size is sent whole.
 pub const FRAGMENT_BYTES: usize = 8 * 1024;
-/// Fragments in flight to one peer. At 1 Mbit/s they delay a heartbeat by 200 ms at most.
+/// The most fragments in flight to one peer. At 1 Mbit/s they delay a heartbeat by 200 ms at most.
 const WINDOW: usize = 3;
 /// A whole window arrives within this time at 80 kbit/s.
 const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The duration of a shorter transfer says more about latency than about throughput.
+/// The smallest transfer whose throughput is measured. The duration of a smaller one depends more
+/// on latency than on throughput.
 const MEASURED_BYTES_MIN: usize = 2 * WINDOW * FRAGMENT_BYTES;
-/// How long a measured throughput counts. Large requests are rare, so a new one may not come.
-const THROUGHPUT_KEPT: Duration = Duration::from_secs(600);
-/// Transfers kept for each peer. It sends one at a time, but may begin the next before the last one
-/// is claimed.
-const TRANSFERS_KEPT: usize = 4;
+/// How long a measured throughput stays valid. Large requests are rare, so a new measurement may
+/// not come soon.
+const THROUGHPUT_TTL: Duration = Duration::from_secs(600);
+/// The most transfers that are kept for each peer. A peer sends one at a time, but may begin the
+/// next before its [`Request::Assembled`] for the previous one has arrived.
+const TRANSFERS_PER_PEER_MAX: usize = 4;
 
 /// The transfers to one peer.
 #[derive(Default)]
-pub struct Outgoing {
-    turn: tokio::sync::Mutex<()>,
-    /// In bytes a second, and when it was measured.
+pub struct OutgoingTransfers {
+    /// Allows only one transfer at a time.
+    send_lock: tokio::sync::Mutex<()>,
+    /// The throughput in bytes per second, and when it was measured.
     throughput: Mutex<Option<(u64, Instant)>>,
 }
 
-impl Outgoing {
+impl OutgoingTransfers {
     /// Transfers a request, and returns the small request that makes the peer handle it.
     pub async fn send(
         &self,
@@ -44,11 +48,18 @@ impl Outgoing {
         to: NodeId,
         body: &[u8],
     ) -> Result<Vec<u8>, LaneError> {
-        let _turn = self.turn.lock().await;
-        let began = time::mono();
-        let transfer = draw();
-        // The generation of the assembled request counts.
-        let seal = |ask| RequestFrame { generation: 0, ask }.seal();
+        let _send_guard = self.send_lock.lock().await;
+        let started_at = time::mono();
+        let transfer = random_u64();
+
+        // The generation is 0 here, because the peer checks only that of the assembled request.
+        let seal = |request| {
+            RequestFrame {
+                generation: 0,
+                ask: request,
+            }
+            .seal()
+        };
 
         let fragments: Vec<Vec<u8>> = (0..)
             .step_by(FRAGMENT_BYTES)
@@ -61,33 +72,37 @@ impl Outgoing {
                 })
             })
             .collect();
-        let sent = stream::iter(fragments).map(|fragment| async move {
+
+        let acks = stream::iter(fragments).map(|fragment| async move {
             match exchange(lane, to, fragment, FRAGMENT_TIMEOUT).await {
-                Ok(reply) if reply.answer == Response::Heard => Ok(()),
+                Ok(response) if response.answer == Response::Heard => Ok(()),
                 // The peer cannot have acted on a part of the request.
                 Ok(_) | Err(_) => Err(LaneError::NotSent),
             }
         });
-        sent.buffered(WINDOW).try_collect::<()>().await?;
+        acks.buffered(WINDOW).try_collect::<()>().await?;
 
         if body.len() >= MEASURED_BYTES_MIN {
-            let bytes_per_s = body.len() as u64 * 1000 / time::millis(began.elapsed()).max(1);
+            let bytes_per_s = body.len() as u64 * 1000 / time::millis(started_at.elapsed()).max(1);
             *self.throughput.lock() = Some((bytes_per_s, time::mono()));
         }
         Ok(seal(Request::Assembled { transfer }))
     }
 
+    /// The bytes per second of the last measured transfer, if that was recent.
     pub fn throughput(&self) -> Option<u64> {
-        self.throughput
-            .lock()
-            .filter(|(_, at)| at.elapsed() < THROUGHPUT_KEPT)
-            .map(|(bytes_per_s, _)| bytes_per_s)
+        match *self.throughput.lock() {
+            Some((bytes_per_s, measured_at)) if measured_at.elapsed() < THROUGHPUT_TTL => {
+                Some(bytes_per_s)
+            }
+            Some(_) | None => None,
+        }
     }
 }
 
 /// The unfinished transfers from all peers.
 #[derive(Default)]
-pub struct Incoming {
+pub struct IncomingTransfers {
     transfers: BTreeMap<NodeId, VecDeque<Transfer>>,
     last_fragment: Option<Instant>,
 }
@@ -97,12 +112,12 @@ struct Transfer {
     bytes: Vec<u8>,
 }
 
-impl Incoming {
+impl IncomingTransfers {
     /// Stores a fragment. Returns false if the request would be too large.
     pub fn store(&mut self, from: NodeId, transfer: u64, offset: u32, fragment: &[u8]) -> bool {
         let start = offset as usize;
         let end = start + fragment.len();
-        if end > CONTROL_WORD_BYTES_MAX {
+        if end > CONTROL_MESSAGE_BYTES_MAX {
             return false;
         }
 
@@ -110,12 +125,13 @@ impl Incoming {
         bytes.resize(bytes.len().max(end), 0);
         bytes.splice(start..end, fragment.iter().copied());
 
+        // The most recently used transfer comes first, so the stalest one is evicted.
         let transfers = self.transfers.entry(from).or_default();
         transfers.push_front(Transfer {
             id: transfer,
             bytes,
         });
-        transfers.truncate(TRANSFERS_KEPT);
+        transfers.truncate(TRANSFERS_PER_PEER_MAX);
         self.last_fragment = Some(time::mono());
         true
     }
@@ -126,10 +142,13 @@ impl Incoming {
             .is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
-    /// The bytes of a transfer. If a fragment is missing, their checksum fails.
+    /// Removes a transfer and returns its bytes. If a fragment is missing, the checksum of the
+    /// request fails when it is decoded.
     pub fn take(&mut self, from: NodeId, transfer: u64) -> Option<Vec<u8>> {
         let transfers = self.transfers.get_mut(&from)?;
-        let at = transfers.iter().position(|known| known.id == transfer)?;
-        transfers.remove(at).map(|known| known.bytes)
+        let position = transfers
+            .iter()
+            .position(|pending| pending.id == transfer)?;
+        transfers.remove(position).map(|pending| pending.bytes)
     }
 }

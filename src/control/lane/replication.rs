@@ -26,35 +26,38 @@ use tokio::task::JoinHandle;
 use crate::group::spawn;
 use crate::lane::{LaneError, Link};
 use crate::message::{Appended, Request, Response};
-use crate::types::{Ballot, Id, Line, Types};
+use crate::types::{Ballot, EntryId, LogEntry, Types};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT;
 use ringfort_base::time;
 
-/// The timeout of an append is three round trips within these bounds. A heartbeat has the longest,
-/// because it measures the round trip.
+/// The timeout of an append is three round trips, within these bounds. A heartbeat always gets the
+/// maximum, because it measures the round trip.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// No round trip is measured before the first introduction.
+/// The least timeout of an introduction. No round trip has been measured before the first one.
 const INTRODUCTION_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
+/// Creates openraft's connections to other nodes.
 pub struct Network(pub Arc<Link>);
 
 /// openraft's connection to one node.
 pub struct Peer {
     to: u64,
     link: Arc<Link>,
-    /// The last append with entries, until openraft has its response.
+    /// The last append that had entries. It is kept until openraft has received its response.
     pending: Option<PendingAppend>,
-    /// A higher vote in a response that openraft may no longer have waited for.
-    higher: Arc<Mutex<Option<Ballot>>>,
+    /// A higher vote from a response. openraft may have stopped waiting for that response, so the
+    /// next call reports the vote.
+    higher_vote: Arc<Mutex<Option<Ballot>>>,
 }
 
+/// An append that runs in its own task. Dropping it aborts the task.
 struct PendingAppend {
     ballot: Ballot,
-    before: Option<Id>,
-    last: Option<Id>,
+    before: Option<EntryId>,
+    last: Option<EntryId>,
     task: JoinHandle<Result<Response, LaneError>>,
 }
 
@@ -72,26 +75,25 @@ impl RaftNetworkFactory<Types> for Network {
             to: target,
             link: Arc::clone(&self.0),
             pending: None,
-            higher: Arc::default(),
+            higher_vote: Arc::default(),
         }
     }
 }
 
 impl Link {
-    /// Sends entries or a part of a snapshot, once the peer has checked that they continue its
-    /// history.
+    /// Sends entries or a snapshot chunk, once the peer has checked that they continue its history.
     async fn replicate(
         &self,
         to: NodeId,
         ballot: Ballot,
         request: Request,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Response, LaneError> {
-        if self.is_up_to_date(to) {
+        if self.supports_level_four(to) {
             self.introduce(to, ballot).await?;
         }
 
-        let response = self.ask(to, request, within).await?;
+        let response = self.send(to, request, timeout).await?;
         if response == Response::NotIntroduced {
             // The peer has restarted, or this node has not applied its announcement of a new
             // release yet.
@@ -101,6 +103,7 @@ impl Link {
         Ok(response)
     }
 
+    /// Sends this leader's lineage to the peer, unless the peer has accepted it under this ballot.
     async fn introduce(&self, to: NodeId, ballot: Ballot) -> Result<(), LaneError> {
         let peer = self.peer(to);
         let exchange = async {
@@ -113,21 +116,17 @@ impl Link {
                 ballot,
                 lineage: self.lineage(),
             };
-            match self
-                .ask(
-                    to,
-                    request,
-                    self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN),
-                )
-                .await?
-            {
+            let timeout = self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN);
+            match self.send(to, request, timeout).await? {
                 // An older release does not know the request, and has no history.
                 Response::Heard | Response::Unable(_) => *introduced = Some(ballot),
                 _ => return Err(LaneError::NotSent),
             }
             Ok(())
         };
-        // Heartbeats queue up behind an introduction.
+
+        // The timeout includes the wait for the lock, because heartbeats queue up behind an
+        // introduction.
         tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange)
             .await
             .unwrap_or(Err(LaneError::NotSent))
@@ -138,50 +137,45 @@ impl Link {
         (3 * round_trip).clamp(APPEND_TIMEOUT_MIN, APPEND_TIMEOUT_MAX)
     }
 
+    /// Sends one append request, and records the peer's match index from the response.
     async fn append(
         &self,
         to: NodeId,
         ballot: Ballot,
-        before: Option<Id>,
-        lines: Vec<Line>,
-        committed: Option<Id>,
+        before: Option<EntryId>,
+        entries: Vec<LogEntry>,
+        committed: Option<EntryId>,
     ) -> Result<Response, LaneError> {
-        let is_heartbeat = lines.is_empty();
-        let last = lines.last().map(|line| line.id).or(before);
-        let within = if is_heartbeat {
+        let is_heartbeat = entries.is_empty();
+        let last = entries.last().map(|entry| entry.id).or(before);
+        let timeout = if is_heartbeat {
             APPEND_TIMEOUT_MAX
         } else {
             self.append_timeout(to)
         };
 
-        let asked = time::mono();
-        let response = self
-            .replicate(
-                to,
-                ballot,
-                Request::Append {
-                    ballot,
-                    before,
-                    lines,
-                    committed,
-                },
-                within,
-            )
-            .await?;
+        let sent_at = time::mono();
+        let request = Request::Append {
+            ballot,
+            before,
+            lines: entries,
+            committed,
+        };
+        let response = self.replicate(to, ballot, request, timeout).await?;
         if is_heartbeat {
-            *self.peer(to).round_trip.lock() = Some(asked.elapsed());
+            *self.peer(to).round_trip.lock() = Some(sent_at.elapsed());
         }
 
         // Record the match index before openraft sees the response, so that the commit check finds
         // it.
-        let matched = match response {
+        let last_matched = match response {
             Response::Appended(Appended::All) => last,
             Response::Appended(Appended::UpTo(upto)) => upto,
             Response::Appended(Appended::Conflict) => None,
             _ => return Ok(response),
         };
-        self.matched
-            .has(ballot, to.0, matched.map(|id| id.index), asked);
+        self.match_indexes
+            .record_response(ballot, to.0, last_matched.map(|id| id.index), sent_at);
         Ok(response)
     }
 }
@@ -190,35 +184,36 @@ impl Peer {
     fn spawn_append(
         &self,
         ballot: Ballot,
-        before: Option<Id>,
-        lines: Vec<Line>,
-        committed: Option<Id>,
+        before: Option<EntryId>,
+        entries: Vec<LogEntry>,
+        committed: Option<EntryId>,
     ) -> JoinHandle<Result<Response, LaneError>> {
-        let (to, link, higher) = (
-            NodeId(self.to),
-            Arc::clone(&self.link),
-            Arc::clone(&self.higher),
-        );
+        let to = NodeId(self.to);
+        let link = Arc::clone(&self.link);
+        let higher_vote = Arc::clone(&self.higher_vote);
+
         spawn("heartbeat", async move {
-            let response = link.append(to, ballot, before, lines, committed).await;
+            let response = link.append(to, ballot, before, entries, committed).await;
             if let Ok(Response::Appended(Appended::Higher(vote))) = response {
-                *higher.lock() = Some(vote);
+                *higher_vote.lock() = Some(vote);
             }
             response
         })
     }
 
-    /// Returns the response, and the last entry of the request that it belongs to. A retry may have
+    /// Sends an append, or resumes waiting for the pending one if `rpc` retries it. Returns the
+    /// response, and the last entry of the request that was actually sent, because a retry may have
     /// more entries.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<Types>,
-    ) -> Result<(Response, Option<Id>), LaneError> {
+    ) -> Result<(Response, Option<EntryId>), LaneError> {
         let ballot = Ballot::from(rpc.vote);
-        let before = rpc.prev_log_id.map(Id::from);
-        let committed = rpc.leader_commit.map(Id::from);
-        let last = rpc.entries.last().map(|entry| Id::from(entry.log_id));
+        let before = rpc.prev_log_id.map(EntryId::from);
+        let committed = rpc.leader_commit.map(EntryId::from);
+        let last = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
 
+        // A heartbeat does not replace the pending append.
         if last.is_none() {
             let response = self
                 .spawn_append(ballot, before, Vec::new(), committed)
@@ -226,12 +221,12 @@ impl Peer {
             return Ok((response.unwrap_or(Err(LaneError::NoAnswer))?, None));
         }
 
-        let is_retry = |sent: &PendingAppend| {
-            sent.ballot == ballot && sent.before == before && sent.last <= last
+        let is_retry = |pending: &PendingAppend| {
+            pending.ballot == ballot && pending.before == before && pending.last <= last
         };
         let pending = match self.pending.take().filter(is_retry) {
             Some(pending) => {
-                // openraft sends no heartbeats while it retries.
+                // openraft sends no heartbeats while it retries, so send one here.
                 drop(self.spawn_append(ballot, None, Vec::new(), None));
                 pending
             }
@@ -251,27 +246,29 @@ impl Peer {
             }
         };
 
+        // The append is stored before the await, so that it survives if openraft drops this call.
         let pending = self.pending.insert(pending);
         let response = (&mut pending.task)
             .await
             .unwrap_or(Err(LaneError::NoAnswer));
-        let sent = pending.last;
+
+        let last_sent = pending.last;
         self.pending = None;
-        Ok((response?, sent))
+        Ok((response?, last_sent))
     }
 }
 
 type RpcError<E = openraft::error::Infallible> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
 
-fn unreachable<E: std::error::Error>(error: LaneError) -> RpcError<E> {
+fn lane_error<E: std::error::Error>(error: LaneError) -> RpcError<E> {
     match error {
         LaneError::NotSent => RPCError::Unreachable(Unreachable::new(&error)),
         LaneError::NoAnswer => RPCError::Network(NetworkError::new(&error)),
     }
 }
 
-fn unexpected<E: std::error::Error>(answer: &Response) -> RpcError<E> {
-    let cause = AnyError::error(match answer {
+fn unexpected_response<E: std::error::Error>(response: &Response) -> RpcError<E> {
+    let cause = AnyError::error(match response {
         Response::Unable(reason) => reason.as_str(),
         Response::Over => "that node is of a later generation",
         _ => "that node answered something else",
@@ -285,18 +282,22 @@ impl RaftNetwork<Types> for Peer {
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let higher = self.higher.lock().take();
-        if let Some(vote) = higher.map(Vote::from).filter(|vote| *vote > rpc.vote) {
+        let higher_vote = self.higher_vote.lock().take();
+        if let Some(vote) = higher_vote.map(Vote::from)
+            && vote > rpc.vote
+        {
             return Ok(AppendEntriesResponse::HigherVote(vote));
         }
 
-        let (response, sent) = self.append(&rpc).await.map_err(unreachable)?;
-        let is_whole = sent == rpc.entries.last().map(|entry| entry.log_id.into());
+        let (response, last_sent) = self.append(&rpc).await.map_err(lane_error)?;
+        let covers_all_entries = last_sent == rpc.entries.last().map(|entry| entry.log_id.into());
         match response {
-            Response::Appended(Appended::All) if is_whole => Ok(AppendEntriesResponse::Success),
-            Response::Appended(Appended::All) => {
-                Ok(AppendEntriesResponse::PartialSuccess(sent.map(Into::into)))
+            Response::Appended(Appended::All) if covers_all_entries => {
+                Ok(AppendEntriesResponse::Success)
             }
+            Response::Appended(Appended::All) => Ok(AppendEntriesResponse::PartialSuccess(
+                last_sent.map(Into::into),
+            )),
             Response::Appended(Appended::UpTo(upto)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into)))
             }
@@ -304,7 +305,7 @@ impl RaftNetwork<Types> for Peer {
             Response::Appended(Appended::Higher(vote)) if Vote::from(vote) > rpc.vote => {
                 Ok(AppendEntriesResponse::HigherVote(vote.into()))
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -314,11 +315,11 @@ impl RaftNetwork<Types> for Peer {
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
         let ballot = Ballot::from(rpc.vote);
-        let last = rpc.meta.last_log_id.map(Id::from);
+        let last = rpc.meta.last_log_id.map(EntryId::from);
         let offset = rpc.offset;
         let done = rpc.done;
         let membership = (&rpc.meta.last_membership).into();
-        let ask = Request::Piece {
+        let request = Request::Piece {
             ballot,
             last,
             membership,
@@ -326,18 +327,23 @@ impl RaftNetwork<Types> for Peer {
             bytes: Blob(rpc.data.into()),
             done,
         };
-        let asked = time::mono();
-        match self
+
+        let sent_at = time::mono();
+        let response = self
             .link
-            .replicate(NodeId(self.to), ballot, ask, option.hard_ttl())
+            .replicate(NodeId(self.to), ballot, request, option.hard_ttl())
             .await
-            .map_err(unreachable)?
-        {
+            .map_err(lane_error)?;
+
+        match response {
             Response::Piece(vote) => {
                 if done && vote == ballot {
-                    self.link
-                        .matched
-                        .has(ballot, self.to, last.map(|id| id.index), asked);
+                    self.link.match_indexes.record_response(
+                        ballot,
+                        self.to,
+                        last.map(|id| id.index),
+                        sent_at,
+                    );
                 }
                 Ok(InstallSnapshotResponse { vote: vote.into() })
             }
@@ -353,7 +359,7 @@ impl RaftNetwork<Types> for Peer {
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
                 Err(RPCError::RemoteError(RemoteError::new(self.to, source)))
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -362,16 +368,17 @@ impl RaftNetwork<Types> for Peer {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
-        let ask = Request::Vote {
+        let request = Request::Vote {
             ballot: rpc.vote.into(),
             last: rpc.last_log_id.map(Into::into),
         };
-        match self
+        let response = self
             .link
-            .ask(NodeId(self.to), ask, option.hard_ttl())
+            .send(NodeId(self.to), request, option.hard_ttl())
             .await
-            .map_err(unreachable)?
-        {
+            .map_err(lane_error)?;
+
+        match response {
             Response::Vote {
                 ballot,
                 granted,
@@ -381,11 +388,12 @@ impl RaftNetwork<Types> for Peer {
                 vote_granted: granted,
                 last_log_id: last.map(Into::into),
             }),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
-    /// Retries an unreachable node quickly, or its lease would expire after it comes back.
+    /// Retries an unreachable node at every heartbeat. With a longer backoff, a node that comes
+    /// back would see its lease expire before the leader reaches it.
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT))
     }

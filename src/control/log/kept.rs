@@ -1,5 +1,5 @@
-//! Holds the log entries since the last purge in memory. Their journal positions show which part of
-//! the journal can go.
+//! Holds the log entries since the last purge in memory. Their positions in the journal determine
+//! which part of the journal can be removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -7,7 +7,7 @@ use std::ops::RangeBounds;
 use openraft::{Entry, EntryPayload};
 
 use crate::log::record::{Base, Record};
-use crate::types::{Ballot, Id, Members, Types};
+use crate::types::{Ballot, EntryId, Members, Types};
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, Lineage};
 use ringfort_store::journal::writer::Sequence;
@@ -15,77 +15,89 @@ use ringfort_store::journal::{JournalError, Position};
 
 struct LoggedEntry {
     entry: Entry<Types>,
+    /// The size of the entry's journal record.
     bytes: usize,
-    group: Group,
+    group: JournalGroup,
 }
 
 /// The journal group that holds a record.
 #[derive(Clone, Copy)]
-enum Group {
+enum JournalGroup {
     /// The first replayed group, which begins where the journal does.
     First,
+    /// A replayed group that begins at this position.
     At(Position),
     /// The first group that ends at or after this sequence.
-    With(Sequence),
-    None,
+    BySequence(Sequence),
+    /// The record is not durable yet.
+    Unknown,
 }
 
+/// The state of the Raft log in memory, which a replay of the journal rebuilds.
 #[derive(Default)]
 pub struct LogCache {
-    lines: BTreeMap<u64, LoggedEntry>,
-    /// The membership changes among `lines`.
+    /// The retained entries, by index.
+    entries: BTreeMap<u64, LoggedEntry>,
+    /// The membership changes among `entries`.
     members: BTreeMap<u64, Members>,
     /// The last entry in the snapshot when the journal was opened.
-    snapshot: Option<Id>,
+    snapshot: Option<EntryId>,
     /// The last purged entry.
-    pub purged: Option<Id>,
+    pub purged: Option<EntryId>,
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
-    pub committed: Option<Id>,
+    pub committed: Option<EntryId>,
     /// Bytes of records since the last snapshot.
-    pub logged: u64,
+    pub logged_bytes: u64,
     /// Where the next journal group begins, once that is known.
-    next: Option<Position>,
+    next_group_start: Option<Position>,
     /// The last sequence and start position of each group written since the open.
     groups: VecDeque<(Sequence, Position)>,
 }
 
 impl LogCache {
-    /// An empty cache for the replay of a journal. `snapshot` is the last entry in the snapshot.
-    pub fn after(snapshot: Option<Id>) -> Self {
+    /// Creates an empty cache for the replay of a journal. `snapshot` is the last entry in the
+    /// snapshot.
+    pub fn after(snapshot: Option<EntryId>) -> Self {
         Self {
             snapshot,
             ..Self::default()
         }
     }
 
-    /// Applies one journal group during recovery.
-    pub fn replay(&mut self, records: &[&[u8]], behind: Position) -> Result<(), JournalError> {
-        let group = self.next.map_or(Group::First, Group::At);
+    /// Applies one journal group during recovery. The next group begins at `group_end`.
+    pub fn replay(&mut self, records: &[&[u8]], group_end: Position) -> Result<(), JournalError> {
+        let group = self
+            .next_group_start
+            .map_or(JournalGroup::First, JournalGroup::At);
         for bytes in records {
             let record = Record::unseal(bytes).map_err(|error| corrupt(error.to_string()))?;
-            self.replay_one(record, bytes.len(), group)?;
+            self.replay_record(record, bytes.len(), group)?;
         }
-        self.next = Some(behind);
+
+        self.next_group_start = Some(group_end);
         Ok(())
     }
 
-    fn replay_one(
+    fn replay_record(
         &mut self,
         record: Record,
         bytes: usize,
-        group: Group,
+        group: JournalGroup,
     ) -> Result<(), JournalError> {
         match record {
-            Record::Line(line) => {
-                let index = line.id.index;
-                if self.last().is_some_and(|last| last.index + 1 != index) && !self.skip_to(index) {
+            Record::Line(log_entry) => {
+                let index = log_entry.id.index;
+                if self.last().is_some_and(|last| last.index + 1 != index)
+                    && !self.bridge_gap(index)
+                {
                     return Err(corrupt(format!(
                         "entry {index} does not follow on the one before it"
                     )));
                 }
-                let entry = line
-                    .entry()
+
+                let entry = log_entry
+                    .into_raft_entry()
                     .ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
                 self.append_one(entry, bytes, group);
             }
@@ -97,22 +109,24 @@ impl LogCache {
                 committed,
             }) => {
                 self.purge(purged);
-                (self.ballot, self.committed) = (ballot, committed);
+                self.ballot = ballot;
+                self.committed = committed;
             }
             Record::Committed(id) => self.committed = Some(id),
         }
         Ok(())
     }
 
-    /// Bridges a gap before the entry `index` with the snapshot, and returns whether that covers
-    /// it. Releases before 0.6.0 wrote no `Base` for a snapshot that they found beside an empty
-    /// log.
-    fn skip_to(&mut self, index: u64) -> bool {
+    /// Bridges a gap before the entry `index` with the snapshot, and returns whether the snapshot
+    /// covers the gap. Such gaps exist because releases before 0.6.0 wrote no `Base` for a snapshot
+    /// that they found beside an empty log.
+    fn bridge_gap(&mut self, index: u64) -> bool {
         let is_ahead = self.last().is_none_or(|last| last.index < index);
         let is_covered = is_ahead
             && self
                 .snapshot
                 .is_some_and(|snapshot| index <= snapshot.index + 1);
+
         if is_covered {
             self.truncate(0);
             self.purged = None;
@@ -120,78 +134,75 @@ impl LogCache {
         is_covered
     }
 
-    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log.
-    /// A log that ends before the snapshot stays as it is, so that openraft purges it and the
-    /// journal gets the `Base`.
-    pub fn settle(&mut self) -> Result<(), JournalError> {
-        let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
-        if next(self.purged) > next(self.snapshot) {
-            let last = next(self.purged) - 1;
+    /// Checks the log after a replay, and fails with `Corrupt` if entries are missing between the
+    /// snapshot and the log. A log that ends before the snapshot stays as it is, so that openraft
+    /// purges it and the journal gets the `Base`.
+    pub fn finish_replay(&mut self) -> Result<(), JournalError> {
+        let next_index = |id: Option<EntryId>| id.map_or(0, |id| id.index + 1);
+        if next_index(self.purged) > next_index(self.snapshot) {
+            let last = next_index(self.purged) - 1;
             return Err(corrupt(format!(
                 "entries up to {last} are in a snapshot that is not there"
             )));
         }
 
-        if let Some(first) = self
-            .lines
-            .keys()
-            .next()
-            .copied()
-            .filter(|first| *first != next(self.purged))
+        // As in `bridge_gap`, a gap before the first entry is valid if the snapshot covers it.
+        if let Some(&first) = self.entries.keys().next()
+            && first != next_index(self.purged)
         {
-            // As in `skip_to`.
-            let covering = self.snapshot.filter(|snapshot| first <= snapshot.index + 1);
-            self.purge(
-                covering.ok_or_else(|| corrupt(format!("entries before {first} are missing")))?,
-            );
+            match self.snapshot {
+                Some(snapshot) if first <= snapshot.index + 1 => self.purge(snapshot),
+                Some(_) | None => {
+                    return Err(corrupt(format!("entries before {first} are missing")));
+                }
+            }
         }
 
-        self.logged = self.bytes_after(self.snapshot) as u64;
+        self.logged_bytes = self.bytes_after(self.snapshot) as u64;
         Ok(())
     }
 
-    pub fn bytes_after(&self, id: Option<Id>) -> usize {
-        self.lines
+    /// The total size of the records of the entries after `id`.
+    pub fn bytes_after(&self, id: Option<EntryId>) -> usize {
+        self.entries
             .range(id.map_or(0, |id| id.index + 1)..)
-            .map(|(_, place)| place.bytes)
+            .map(|(_, logged_entry)| logged_entry.bytes)
             .sum()
     }
 
-    /// Where the first group after the open begins.
+    /// Records where the first group after the open begins.
     pub fn opened_at(&mut self, position: Position) {
-        self.next = Some(position);
+        self.next_group_start = Some(position);
     }
 
-    /// Records a group that became durable.
-    pub fn group_ended(&mut self, last: Sequence, behind: Position) {
-        if let Some(begins) = self.next.replace(behind) {
+    /// Records a group that became durable. `last` is the sequence of its last record.
+    pub fn record_group(&mut self, last: Sequence, group_end: Position) {
+        if let Some(start) = self.next_group_start.replace(group_end) {
             // These positions decide which segments are removed.
-            assert!(begins.group < behind.group, "groups end in their order");
+            assert!(start.group < group_end.group, "groups end in their order");
             assert!(
-                self.groups.back().is_none_or(|(before, _)| *before <= last),
+                self.groups
+                    .back()
+                    .is_none_or(|(previous, _)| *previous <= last),
                 "sequences never go back"
             );
-            self.groups.push_back((last, begins));
+            self.groups.push_back((last, start));
         }
     }
 
     /// Records the journal sequences of the entries from `first` on.
-    pub fn placed(&mut self, first: u64, sequences: &[Sequence]) {
-        for (place, sequence) in self
-            .lines
-            .range_mut(first..)
-            .map(|(_, place)| place)
-            .zip(sequences)
-        {
-            place.group = Group::With(*sequence);
+    pub fn set_sequences(&mut self, first: u64, sequences: &[Sequence]) {
+        for ((_, logged_entry), sequence) in self.entries.range_mut(first..).zip(sequences) {
+            logged_entry.group = JournalGroup::BySequence(*sequence);
         }
     }
 
-    pub fn last(&self) -> Option<Id> {
-        self.lines
+    /// The last retained entry, or the last purged entry if none is retained.
+    pub fn last(&self) -> Option<EntryId> {
+        self.entries
             .values()
             .next_back()
-            .map(|place| place.entry.log_id.into())
+            .map(|logged_entry| logged_entry.entry.log_id.into())
             .or(self.purged)
     }
 
@@ -203,8 +214,8 @@ impl LogCache {
     /// The lineage of this log, given the state after the entries before `applied`.
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
         let mut history = History::clone(&state.sections.history);
-        for (index, place) in self.lines.range(applied..) {
-            match &place.entry.payload {
+        for (index, logged_entry) in self.entries.range(applied..) {
+            match &logged_entry.entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket),
                 EntryPayload::Normal(command) => {
@@ -212,6 +223,7 @@ impl LogCache {
                 }
             }
         }
+
         Lineage {
             history,
             applied,
@@ -219,31 +231,34 @@ impl LogCache {
         }
     }
 
-    /// The entries in a range, up to `bytes_max` but at least one.
+    /// Returns the entries in a range, up to a size of `bytes_max`. The first entry is returned
+    /// even if it is larger.
     pub fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry<Types>> {
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for place in self.lines.range(range).map(|(_, place)| place) {
-            bytes += place.bytes;
+        for (_, logged_entry) in self.entries.range(range) {
+            bytes += logged_entry.bytes;
             if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
-            entries.push(place.entry.clone());
+            entries.push(logged_entry.entry.clone());
         }
         entries
     }
 
+    /// Appends entries that are not durable yet, each with the size of its record.
     pub fn append(&mut self, entries: impl Iterator<Item = (Entry<Types>, usize)>) {
         for (entry, bytes) in entries {
-            self.append_one(entry, bytes, Group::None);
+            self.append_one(entry, bytes, JournalGroup::Unknown);
         }
     }
 
-    fn append_one(&mut self, entry: Entry<Types>, bytes: usize, group: Group) {
+    fn append_one(&mut self, entry: Entry<Types>, bytes: usize, group: JournalGroup) {
         if let EntryPayload::Membership(membership) = &entry.payload {
             self.members.insert(entry.log_id.index, membership.into());
         }
-        self.lines.insert(
+
+        self.entries.insert(
             entry.log_id.index,
             LoggedEntry {
                 entry,
@@ -253,55 +268,56 @@ impl LogCache {
         );
     }
 
-    /// Removes this entry and all later ones.
+    /// Removes the entry at index `since` and all later ones.
     pub fn truncate(&mut self, since: u64) {
-        self.lines.split_off(&since);
+        self.entries.split_off(&since);
         self.members.split_off(&since);
     }
 
-    /// Removes the entries up to and including this one.
-    pub fn purge(&mut self, upto: Id) {
-        self.purged = self
-            .purged
-            .filter(|known| known.index > upto.index)
-            .or(Some(upto));
-        self.drop_upto(upto.index);
+    /// Removes the entries up to and including `upto`.
+    pub fn purge(&mut self, upto: EntryId) {
+        if self.purged.is_none_or(|purged| purged.index <= upto.index) {
+            self.purged = Some(upto);
+        }
+        self.remove_upto(upto.index);
     }
 
-    fn drop_upto(&mut self, upto: u64) {
-        self.lines = self.lines.split_off(&(upto + 1));
+    fn remove_upto(&mut self, upto: u64) {
+        self.entries = self.entries.split_off(&(upto + 1));
         self.members = self.members.split_off(&(upto + 1));
     }
 
-    /// The position from which the journal must be replayed, once the base record with these
-    /// sequences has replaced older ones.
+    /// Returns the position from which the journal must be replayed, now that a base record has
+    /// replaced older records. `base` holds the sequence of that record. Returns `None` if the
+    /// position is unknown or is the start of the journal.
     pub fn oldest_needed(&mut self, base: &[Sequence]) -> Option<Position> {
-        let at_base = self.begins(Group::With(*base.first()?))?;
-        let needed = match self.lines.values().next() {
-            None => at_base,
-            Some(place) => self.begins(place.group).map(|oldest| {
-                if oldest.group < at_base.group {
-                    oldest
-                } else {
-                    at_base
-                }
-            })?,
-        };
+        // A replay needs both the base record and the oldest retained entry.
+        let base_start = self.group_start(JournalGroup::BySequence(*base.first()?))?;
+        let mut needed = base_start;
+        if let Some(oldest) = self.entries.values().next() {
+            let oldest_start = self.group_start(oldest.group)?;
+            if oldest_start.group < base_start.group {
+                needed = oldest_start;
+            }
+        }
+
+        // Forget the groups before that position.
         while self
             .groups
             .get(1)
-            .is_some_and(|(_, begins)| begins.group <= needed.group)
+            .is_some_and(|(_, start)| start.group <= needed.group)
         {
             self.groups.pop_front();
         }
+
         Some(needed)
     }
 
-    fn begins(&self, group: Group) -> Option<Position> {
+    fn group_start(&self, group: JournalGroup) -> Option<Position> {
         match group {
-            Group::First | Group::None => None,
-            Group::At(position) => Some(position),
-            Group::With(sequence) => self
+            JournalGroup::First | JournalGroup::Unknown => None,
+            JournalGroup::At(position) => Some(position),
+            JournalGroup::BySequence(sequence) => self
                 .groups
                 .iter()
                 .find(|(last, _)| *last >= sequence)

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Ballot, Id, Line};
+use crate::types::{Ballot, EntryId, LogEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 
@@ -11,30 +11,31 @@ use ringfort_base::codec::DecodeError;
 pub const VERSION: u8 = 3;
 pub const CONTEXT: &[u8] = b"control record";
 
-/// Variants are appended, never reordered.
+/// One change to the Raft log. Variants are encoded by position, so append new ones and never
+/// reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// An appended entry.
-    Line(Line),
+    Line(LogEntry),
+    /// This node's new vote.
     Ballot(Ballot),
-    /// This entry and all later ones are removed.
-    Truncate {
-        since: u64,
-    },
-    /// Entries up to here are in a snapshot. It repeats the vote and commit index, so that earlier
-    /// records can be purged.
+    /// The entry at index `since` and all later ones are removed.
+    Truncate { since: u64 },
+    /// The entries up to [`Base::purged`] are in a snapshot. The record repeats the vote and the
+    /// commit index, so that earlier records can be purged.
     Base(Base),
-    /// Entries up to here are committed.
-    Committed(Id),
+    /// The entries up to and including this one are committed.
+    Committed(EntryId),
 }
 
+/// The state of the log at a purge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Base {
     /// The last purged entry.
-    pub purged: Id,
+    pub purged: EntryId,
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
-    pub committed: Option<Id>,
+    pub committed: Option<EntryId>,
 }
 
 impl Record {

@@ -8,9 +8,9 @@ use tempfile::TempDir;
 
 use super::Log;
 use crate::machine::Machine;
-use crate::match_index::Matched;
+use crate::match_index::MatchIndexes;
 use crate::snapshot;
-use crate::snapshot::Writer;
+use crate::snapshot::SnapshotWriter;
 use crate::types::Types;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_store::journal::recovery::Birth;
@@ -26,21 +26,21 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
             generation: 0,
             tag: 9,
         };
-        let matched = Arc::new(Matched::new(0));
+        let match_indexes = Arc::new(MatchIndexes::new(0));
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         let (log, _) = Log::open(
             dir.path(),
             Some(birth),
             None,
-            Arc::clone(&matched),
+            Arc::clone(&match_indexes),
             on_poison,
         )
         .unwrap();
-        let writer = Arc::new(Writer::new(dir.path().join(snapshot::NAME)));
+        let writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::NAME)));
         let machine = Machine::new(
             snapshot::Snapshot::default(),
             writer,
-            matched,
+            match_indexes,
             log.level_mark.clone(),
         );
         Ok((dir, log, machine))

@@ -2,8 +2,8 @@
 //! groups of the journal.
 //!
 //! A member keeps only what is certainly committed, gives up its vote, and gets the rest from the
-//! leader. That loses nothing, so it happens at the start. A single node applies every readable
-//! entry, once an operator accepts the loss.
+//! leader. That loses nothing, so the node does it by itself when it starts. A single node applies
+//! every readable entry, once an operator accepts the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use crate::log::record::Record;
 use crate::recover::{
-    Evidence, FindEvidence, examine, finish_earlier, is_outdated, new_group, replace,
+    Evidence, FindEvidence, examine, finish_interrupted_replace, is_outdated, new_group, replace,
 };
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
+use crate::types::{Ballot, EntryContent, EntryId, LogEntry, Members, MembershipEntry};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
@@ -33,128 +33,140 @@ use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::MemoryFile;
 use ringfort_store::{data_dir, memory};
 
-/// Losses that the audit entry of a repair names. The doctor prints all.
+/// The most losses that the audit entry of a repair names. The doctor prints all of them.
 const AUDITED_LOSSES_MAX: usize = 20;
-/// What a lost entry may have been.
+/// The advice for an operator, which lists what a lost entry may have changed.
 const CONSEQUENCES: &str = "check buckets, tokens, users, fleets, documents and settings";
 
 /// Replaces the control directory of a member if it is damaged, and returns the damage and where
 /// the old files are. Damage on a single node is an error.
 pub fn heal_member(
     dir: &Path,
-    birth: Birth,
+    identity: Birth,
 ) -> Result<Option<(JournalError, PathBuf)>, JournalError> {
-    finish_earlier(dir)?;
+    finish_interrupted_replace(dir)?;
     let damage = match examine(dir) {
         Ok(_) => return Ok(None),
         Err(damage @ JournalError::Corrupt { .. }) => damage,
         Err(error) => return Err(error),
     };
 
-    let remains = Remains::read(dir, birth)?;
-    let Some(start) = remains.for_member()? else {
+    let damaged = DamagedDirectory::read(dir, identity)?;
+    let Some(start) = damaged.member_snapshot()? else {
         return Err(damage);
     };
+
     let aside = data_dir::aside_name(dir);
-    remains.rejoin(&aside, &start)?;
+    damaged.rejoin(&aside, &start)?;
     Ok(Some((damage, aside)))
 }
 
-/// The losses of the repair that made this state, as its last audit entry names them. A member has
-/// none.
+/// Returns the losses of the repair that produced this state, as its last audit entry names them. A
+/// member of a larger cluster has none.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
-    let entry = state
-        .audit
-        .entries()
-        .next_back()
-        .filter(|_| other_members(state, None).len() <= 1);
-    entry.map(|entry| entry.what.clone()).into_iter().collect()
+    match state.audit.entries().next_back() {
+        Some(entry) if other_members(state, None).len() <= 1 => vec![entry.what.clone()],
+        Some(_) | None => Vec::new(),
+    }
 }
 
-/// What is readable of a control directory.
-pub(super) struct Remains {
+/// The readable parts of a damaged control directory.
+pub(super) struct DamagedDirectory {
     dir: PathBuf,
-    birth: Birth,
+    /// The identity of the journal that will replace the damaged one.
+    identity: Birth,
     /// The newer of the snapshot and the copy, or the initial state.
     base: Snapshot,
-    lines: BTreeMap<u64, Found>,
+    /// The readable log entries, by index.
+    entries: BTreeMap<u64, SalvagedEntry>,
     ballot: Option<Ballot>,
     /// The last entry that is known to have been committed.
-    committed: Option<Id>,
+    committed: Option<EntryId>,
     /// Whether the journal was closed, and its last group is intact.
-    has_end: bool,
+    has_intact_end: bool,
 }
 
-struct Found {
-    line: Line,
-    /// Counts the earlier gaps in the journal. A record that removed this entry may have been in a
-    /// later one.
-    stretch: u64,
+struct SalvagedEntry {
+    entry: LogEntry,
+    /// The number of gaps in the journal before this entry. A later gap may hide a record that
+    /// removed the entry.
+    gap_count: u64,
     is_committed: bool,
 }
 
-impl Remains {
-    pub fn read(dir: &Path, birth: Birth) -> Result<Self, JournalError> {
+impl DamagedDirectory {
+    /// Reads all that is intact in `dir`, without changing anything.
+    pub fn read(dir: &Path, identity: Birth) -> Result<Self, JournalError> {
         let snapshot = match snapshot::read(dir) {
             Err(JournalError::Corrupt { .. }) => None,
-            read => Some(read?),
+            Err(error) => return Err(error),
+            Ok(snapshot) => Some(snapshot),
         };
         let newest = snapshot
             .into_iter()
-            .chain(copy::read(dir, birth.cluster))
+            .chain(copy::read(dir, identity.cluster))
             .max_by_key(next_index);
 
         let journal = salvage::read(&Arc::new(FsDisk::new(dir.to_owned())))?;
-        let generation = journal
+        let old_generation = journal
             .superblock
-            .map_or(birth.generation, |known| known.generation)
-            + 1;
+            .map_or(identity.generation, |superblock| superblock.generation);
+        let generation = old_generation + 1;
         let last_group = journal.groups.keys().next_back().copied();
-        let is_closed = journal
-            .superblock
-            .is_some_and(|known| known.clean && last_group == Some(known.durable_group));
-        let mut remains = Self {
+        let is_closed = journal.superblock.is_some_and(|superblock| {
+            superblock.clean && last_group == Some(superblock.durable_group)
+        });
+
+        let mut damaged = Self {
             dir: dir.to_owned(),
-            birth: Birth {
+            identity: Birth {
                 generation,
-                ..birth
+                ..identity
             },
             base: newest.unwrap_or_default(),
-            lines: BTreeMap::new(),
+            entries: BTreeMap::new(),
             ballot: None,
             committed: None,
-            has_end: is_closed && !is_outdated(dir)?,
+            has_intact_end: is_closed && !is_outdated(dir)?,
         };
 
-        let mut stretch = 0;
+        // Replay the intact records, and count each missing group or unreadable record as a gap.
+        let mut gap_count = 0;
         for (group, records) in &journal.groups {
-            stretch += u64::from(!journal.groups.contains_key(&group.saturating_sub(1)));
-            for record in records {
-                let record = Record::unseal(record).ok();
-                // A received snapshot replaces entries too.
-                stretch += u64::from(matches!(record, None | Some(Record::Base(_))));
-                record
-                    .into_iter()
-                    .for_each(|record| remains.replay(record, stretch));
+            if !journal.groups.contains_key(&group.saturating_sub(1)) {
+                gap_count += 1;
+            }
+
+            for bytes in records {
+                let Ok(record) = Record::unseal(bytes) else {
+                    gap_count += 1;
+                    continue;
+                };
+
+                // A base record counts as a gap, because a received snapshot replaces entries too.
+                if matches!(record, Record::Base(_)) {
+                    gap_count += 1;
+                }
+                damaged.replay(record, gap_count);
             }
         }
-        Ok(remains)
+        Ok(damaged)
     }
 
-    fn replay(&mut self, record: Record, stretch: u64) {
+    fn replay(&mut self, record: Record, gap_count: u64) {
         match record {
-            Record::Line(line) => {
-                self.lines.split_off(&line.id.index);
-                self.lines.insert(
-                    line.id.index,
-                    Found {
-                        line,
-                        stretch,
+            Record::Line(entry) => {
+                self.entries.split_off(&entry.id.index);
+                self.entries.insert(
+                    entry.id.index,
+                    SalvagedEntry {
+                        entry,
+                        gap_count,
                         is_committed: false,
                     },
                 );
             }
-            Record::Truncate { since } => drop(self.lines.split_off(&since)),
+            Record::Truncate { since } => drop(self.entries.split_off(&since)),
             Record::Ballot(ballot) => self.ballot = Some(ballot),
             Record::Base(base) => {
                 self.ballot = base.ballot;
@@ -162,37 +174,37 @@ impl Remains {
             }
             Record::Committed(id) => {
                 self.committed = self.committed.max(Some(id));
-                let open = self
-                    .lines
-                    .range_mut(..=id.index)
-                    .rev()
-                    .map(|(_, found)| found);
-                for found in open.take_while(|found| !found.is_committed) {
+
+                // An entry before a gap may have been replaced in that gap. It is certainly
+                // committed only if it comes from the same leader as the committed entry.
+                for (_, salvaged) in self.entries.range_mut(..=id.index).rev() {
+                    if salvaged.is_committed {
+                        break;
+                    }
+
                     let has_same_leader =
-                        (found.line.id.term, found.line.id.node) == (id.term, id.node);
-                    found.is_committed = found.stretch == stretch || has_same_leader;
+                        (salvaged.entry.id.term, salvaged.entry.id.node) == (id.term, id.node);
+                    salvaged.is_committed = salvaged.gap_count == gap_count || has_same_leader;
                 }
             }
         }
     }
 
-    /// The directory of the data journal, which holds what this node knows beside the control
-    /// state.
+    /// The directory of the data journal, which also holds what this node knows apart from the
+    /// control state.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
 
-    /// The state from which a member starts again, or `None` on a single node. Fails on a member
-    /// that no longer knows where its peers are.
-    pub fn for_member(&self) -> Result<Option<Snapshot>, JournalError> {
-        let me = self.birth.node;
+    /// Returns the snapshot from which a member starts again, or `None` on a single node. Fails on
+    /// a member that no longer knows where its peers are.
+    pub fn member_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
+        let me = self.identity.node;
         let mut start = self.base.clone();
-        while let Some(found) = self
-            .lines
-            .get(&next_index(&start))
-            .filter(|found| found.is_committed)
+        while let Some(salvaged) = self.entries.get(&next_index(&start))
+            && salvaged.is_committed
         {
-            apply(&mut start, &found.line);
+            apply(&mut start, &salvaged.entry);
         }
 
         let is_other = |node: &NodeId| *node != me && !start.state.is_gone(*node);
@@ -207,10 +219,13 @@ impl Remains {
                 .map(NodeId)
                 .filter(is_other),
         );
+
+        // If the control state names no peer, the memory file shows whether the node really is
+        // alone.
         if others.is_empty() {
-            let known = memory::read(&self.journal_dir())
+            let stored = memory::read(&self.journal_dir())
                 .map_err(JournalError::io("reading the known peers"))?;
-            let mut remembered = known.map(|known| known.others).unwrap_or_default();
+            let mut remembered = stored.map(|stored| stored.others).unwrap_or_default();
             remembered.keep(|node| is_other(&node));
             return if remembered.is_empty() {
                 Ok(None)
@@ -219,7 +234,8 @@ impl Remains {
             };
         }
 
-        // As the only voter it would lead at once, without the entries that its peers have.
+        // As the only voter this node would lead at once, without the entries that its peers have.
+        // So it starts as a learner.
         if start.membership.members.voters == Members::sole(me.0).voters {
             let voters = vec![others.iter().map(|node| node.0).collect()];
             start.membership.members = Members {
@@ -230,59 +246,63 @@ impl Remains {
         Ok(Some(start))
     }
 
+    /// Replaces the directory of a member with one that starts from `start`.
     pub fn rejoin(&self, aside: &Path, start: &Snapshot) -> Result<(), JournalError> {
-        // First, because the new journal holds none of the votes and entries that this node has
-        // acknowledged.
+        // Record the loss first, because the new journal holds none of the votes and entries that
+        // this node has acknowledged.
         MemoryFile::open(&self.journal_dir())
-            .and_then(|(memory, _)| memory.change(|known| known.pledge_broken = true))
+            .and_then(|(memory, _)| memory.change(|stored| stored.pledge_broken = true))
             .map_err(JournalError::io(
                 "recording the loss of the control journal",
             ))?;
-        replace(&self.dir, aside, self.birth, start)
+
+        replace(&self.dir, aside, self.identity, start)
     }
 
-    /// Returns a description of each loss.
+    /// Replaces the directory of a single node with all that is readable, and returns a description
+    /// of each loss.
     pub fn repair_alone(
         self,
         aside: &Path,
         find_evidence: &FindEvidence<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Damaged marks are the doctor's next finding, and only a state without a copy depends on
-        // them.
+        // A damaged marks file is ignored here. The doctor reports it next, and only a state
+        // without a copy depends on it.
         let adopted = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted));
-        let mut repair = Repair {
+        let mut repair = SingleNodeRepair {
             current: self.base.clone(),
             adopted,
             unknown_buckets: None,
             lost: Vec::new(),
         };
 
-        for Found { line, .. } in self
-            .lines
-            .range(next_index(&self.base)..)
-            .map(|(_, found)| found)
-        {
+        // Apply the readable entries, and record each gap between them as a loss.
+        for (_, SalvagedEntry { entry, .. }) in self.entries.range(next_index(&self.base)..) {
             // No command precedes the one that begins the cluster.
-            let is_first = match &line.content {
-                Content::Command(command) => matches!(**command, Command::Begin(_)),
-                Content::Blank | Content::Members(_) => repair.current.state.birth.is_none(),
+            let is_first = match &entry.content {
+                EntryContent::Command(command) => matches!(**command, Command::Begin(_)),
+                EntryContent::Blank | EntryContent::Members(_) => {
+                    repair.current.state.birth.is_none()
+                }
             };
             if !is_first {
-                repair.skip_to(line.id.index, self.birth)?;
+                repair.skip_to(entry.id.index, self.identity)?;
             }
-            repair.apply(line);
+            repair.apply(entry);
         }
-        repair.skip_to(self.committed.map_or(0, |id| id.index + 1), self.birth)?;
-        if !self.has_end || repair.current.state.birth.is_none() {
+
+        // Entries may also be missing at the end of the log.
+        repair.skip_to(self.committed.map_or(0, |id| id.index + 1), self.identity)?;
+        if !self.has_intact_end || repair.current.state.birth.is_none() {
             let since = repair.current.state.last_change();
             repair.lost.push(format!(
                 "any change of the control state after {since}, if there was one: {CONSEQUENCES}"
             ));
-            repair.begin_gap(self.birth)?;
+            repair.begin_gap(self.identity)?;
         }
 
-        let Repair {
+        let SingleNodeRepair {
             current: Snapshot {
                 last, mut state, ..
             },
@@ -290,18 +310,25 @@ impl Remains {
             mut lost,
             ..
         } = repair;
+
+        // After a gap, the node's data shows which buckets and format level the lost entries had
+        // created.
         if let Some(unknown) = unknown_buckets {
             let Evidence { buckets, format } =
                 find_evidence().map_err(JournalError::io("reading the node's data"))?;
-            if let Some(format) = format.filter(|format| format.level > state.level()) {
+            if let Some(format) = format
+                && format.level > state.level()
+            {
                 state.sections.format = Some(format);
             }
             lost.extend(keep_orphans(&mut state, &buckets, unknown));
 
-            // The later entries may have set fences back to values that were issued.
+            // Skip the ids again, because the entries after the gap may have reset fences to values
+            // that were already issued.
             state.skip_lost_ids(adopted);
         }
 
+        // Record the repair in the audit.
         let named = lost
             .iter()
             .take(AUDITED_LOSSES_MAX)
@@ -322,30 +349,31 @@ impl Remains {
         );
 
         let start = new_group(
-            self.birth.node,
+            self.identity.node,
             last.max(self.committed),
             self.ballot,
             state,
         );
-        replace(&self.dir, aside, self.birth, &start)?;
+        replace(&self.dir, aside, self.identity, &start)?;
         Ok(lost)
     }
 }
 
 /// Applies the readable entries of a single node.
-struct Repair {
+struct SingleNodeRepair {
     current: Snapshot,
     /// The layout version that the node had adopted.
     adopted: u64,
     /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them
     /// the log has issued.
     unknown_buckets: Option<Range<u32>>,
+    /// A description of each loss.
     lost: Vec<String>,
 }
 
-impl Repair {
-    /// Gives up the missing entries before `index`, if there are any.
-    fn skip_to(&mut self, index: u64, birth: Birth) -> Result<(), JournalError> {
+impl SingleNodeRepair {
+    /// Records the missing entries before `index` as lost, if there are any.
+    fn skip_to(&mut self, index: u64, identity: Birth) -> Result<(), JournalError> {
         let first = next_index(&self.current);
         if index <= first {
             return Ok(());
@@ -356,16 +384,19 @@ impl Repair {
             "entries {first} to {} of the control log, after {since}: {CONSEQUENCES}",
             index - 1
         ));
-        self.begin_gap(birth)
+        self.begin_gap(identity)
     }
 
-    fn begin_gap(&mut self, birth: Birth) -> Result<(), JournalError> {
+    /// Skips the ids that lost entries may have issued, and begins the cluster again if the entry
+    /// that began it is lost.
+    fn begin_gap(&mut self, identity: Birth) -> Result<(), JournalError> {
         let state = &mut self.current.state;
         if self.unknown_buckets.is_none() {
             let first = state.next_bucket;
             state.skip_lost_ids(self.adopted);
             self.unknown_buckets = Some(first..state.next_bucket);
         }
+
         if state.birth.is_some() {
             return Ok(());
         }
@@ -373,50 +404,60 @@ impl Repair {
         // A new secret invalidates all that was sealed with the old one.
         let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
         let at_ms = WallTime::now().as_millis();
-        let identity = ClusterIdentity {
-            cluster: birth.cluster,
-            node: birth.node,
+        let cluster_identity = ClusterIdentity {
+            cluster: identity.cluster,
+            node: identity.node,
             at_ms,
             context_secret,
         };
-        state.apply(Command::Begin(identity)).map_err(|refused| {
-            JournalError::io("beginning the cluster again")(io::Error::other(refused))
-        })?;
+        state
+            .apply(Command::Begin(cluster_identity))
+            .map_err(|refused| {
+                JournalError::io("beginning the cluster again")(io::Error::other(refused))
+            })?;
+
         self.lost.push("all earlier buckets, tokens, users and settings: the cluster begins again without them".into());
         Ok(())
     }
 
-    fn apply(&mut self, line: &Line) {
-        let command = match &line.content {
-            Content::Command(command) if self.unknown_buckets.is_some() => command,
-            Content::Command(_) | Content::Blank | Content::Members(_) => {
-                return apply(&mut self.current, line);
+    /// Applies a readable entry. After a gap, a command that fails or issues a number is dropped.
+    fn apply(&mut self, entry: &LogEntry) {
+        let command = match &entry.content {
+            EntryContent::Command(command) if self.unknown_buckets.is_some() => command,
+            EntryContent::Command(_) | EntryContent::Blank | EntryContent::Members(_) => {
+                return apply(&mut self.current, entry);
             }
         };
-        self.current.last = Some(line.id);
+        self.current.last = Some(entry.id);
 
         let old = &self.current.state;
         let mut new = old.clone();
-        // The entry that raised the level may be among the lost ones.
-        let raised = command.level().format().map_or(Ok(()), |format| {
-            new.apply(Command::RaiseLevel(format)).map(drop)
-        });
+
+        // Raise the level first, because the entry that raised it may be among the lost ones.
+        let raised = match command.level().format() {
+            Some(format) => new.apply(Command::RaiseLevel(format)).map(drop),
+            None => Ok(()),
+        };
+
         let change = format!("the change that {}", command.in_words_at(old));
         if let Err(refused) = raised.and_then(|()| new.apply(Command::clone(command))) {
-            // The node's own records, such as the runs of a task, would bury the operator's
-            // changes.
-            let is_operators =
+            // Report only an operator's changes. The node's own records, such as the runs of a
+            // task, would be too many.
+            let is_by_operator =
                 matches!(**command, Command::Ordered { .. } | Command::Audited { .. });
-            return self
-                .lost
-                .extend(is_operators.then(|| format!("{change} ({refused})")));
+            if is_by_operator {
+                self.lost.push(format!("{change} ({refused})"));
+            }
+            return;
         }
 
-        // A later entry may have revoked it by its old number.
+        // Drop a command that issues a number, because a later entry may have revoked the result by
+        // its original number, which is unknown.
         if new.next_ids().numbered != old.next_ids().numbered {
-            return self.lost.push(format!(
+            self.lost.push(format!(
                 "{change}, because its number is unknown; make it again"
             ));
+            return;
         }
 
         // A whole restore first marks the cluster as a copy. If that entry is lost, the site's
@@ -432,13 +473,15 @@ impl Repair {
                     .to_owned(),
             );
         }
+
         self.current.state = new;
     }
 }
 
 /// Gives the stored buckets with `unknown` numbers new names, and describes what is lost of them.
 fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) -> Vec<String> {
-    // By their ids, because a restore in place gives a new one to an old name.
+    // Find the recreated buckets by their ids, because a restore in place gives a new id to an old
+    // name.
     let recreated = state
         .user_buckets()
         .filter(|(_, bucket)| number_of(bucket.id) >= unknown.end);
@@ -454,7 +497,7 @@ fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) 
         )
     }));
 
-    // It would otherwise begin every object anew.
+    // Hold the app, because it would otherwise create every object again with an empty state.
     if !adopted.is_empty() && state.sections.app.current().is_some() {
         state.sections.app_site.is_held = true;
     }
@@ -466,22 +509,22 @@ fn next_index(snapshot: &Snapshot) -> u64 {
 }
 
 /// Applies an entry as the state machine does.
-pub(super) fn apply(snapshot: &mut Snapshot, line: &Line) {
-    snapshot.last = Some(line.id);
-    match &line.content {
-        Content::Blank => {}
-        Content::Members(members) => {
+pub(super) fn apply(snapshot: &mut Snapshot, entry: &LogEntry) {
+    snapshot.last = Some(entry.id);
+    match &entry.content {
+        EntryContent::Blank => {}
+        EntryContent::Members(members) => {
             snapshot.membership = MembershipEntry {
-                id: Some(line.id),
+                id: Some(entry.id),
                 members: members.clone(),
             };
-            snapshot.state.add_to_history(line.id.index, None);
+            snapshot.state.add_to_history(entry.id.index, None);
         }
-        // A refused command changes nothing, as in the first run.
-        Content::Command(command) => drop(
+        // A refused command changes nothing, as when it was first applied.
+        EntryContent::Command(command) => drop(
             snapshot
                 .state
-                .apply_entry(line.id.index, Command::clone(command)),
+                .apply_entry(entry.id.index, Command::clone(command)),
         ),
     }
 }

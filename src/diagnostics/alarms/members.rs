@@ -138,7 +138,7 @@ fn is_alive(peer: &PeerState) -> bool {
 fn describe_trouble(trouble: &Trouble) -> String {
     let observation = match trouble.kind {
         Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
-        Kind::NobodyThere => "No machine on the network has its address",
+        Kind::Unreachable => "No machine on the network has its address",
         Kind::NoAnswer => "Nothing answers at its address",
         Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
         Kind::Untrusted => "A machine answers in its name, but cannot prove it",
@@ -168,7 +168,7 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
                 "{start} If {name} does not answer at all, look at its power, its cable and the network."
             )
         }
-        Some(Kind::NobodyThere) => format!(
+        Some(Kind::Unreachable) => format!(
             "Switch {name} on, and check its cable. If it has a new address, run `ringfort members find ADDRESS`."
         ),
         Some(Kind::Mute) => {
@@ -227,7 +227,7 @@ mod tests {
             words(Kind::Refused)
                 .contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\").")
         );
-        assert!(words(Kind::NobodyThere).contains("No machine on the network has its address"));
+        assert!(words(Kind::Unreachable).contains("No machine on the network has its address"));
         assert_eq!(
             words(Kind::Other),
             " The last try to connect failed (\"10.0.0.3:7400 does so\")."

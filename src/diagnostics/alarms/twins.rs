@@ -10,7 +10,7 @@ impl Alarms {
         let state = self.control.state();
         let own_address = self
             .membership
-            .said_at()
+            .announced_addresses()
             .first()
             .map(|own_address| format!(", at {own_address}"))
             .unwrap_or_default();

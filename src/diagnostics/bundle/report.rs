@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::bundle::findings::Findings;
 use ringfort_base::time;
-use ringfort_cluster::members::state_for_people;
+use ringfort_cluster::members::state_for_display;
 use ringfort_observe::outcomes::traffic::duration_text;
 
 /// The size of a chart, in SVG units.
@@ -298,7 +298,7 @@ fn table(
     columns: &[(&'static str, &str)],
 ) -> Table {
     let cell = |item: &Value, at: &str| match (document, at) {
-        ("members", "/state") => state_for_people(&text(item, at)).to_owned(),
+        ("members", "/state") => state_for_display(&text(item, at)).to_owned(),
         ("outcomes", "/mean_ms") => item
             .pointer(at)
             .and_then(Value::as_f64)

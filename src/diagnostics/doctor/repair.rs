@@ -14,7 +14,7 @@ use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
-use ringfort_control::lane::Nobody;
+use ringfort_control::lane::NoPeers;
 use ringfort_control::recover::Evidence;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::record::AuditAction;
@@ -202,8 +202,8 @@ async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
     let opened = Group::open(
         &dir.sub("control"),
         me,
-        group::Birth::Known,
-        Arc::new(Nobody),
+        group::StartMode::Known,
+        Arc::new(NoPeers),
         on_poison,
     )
     .await;

@@ -71,7 +71,7 @@ impl Introspection {
             let connect = trouble.as_ref().map(|trouble| match trouble.kind {
                 Kind::Refused => Connect::Refused,
                 Kind::Mute => Connect::Mute,
-                Kind::NobodyThere => Connect::Unreachable,
+                Kind::Unreachable => Connect::Unreachable,
                 Kind::NoAnswer if member.addresses.iter().any(calls) => Connect::OneWay,
                 Kind::NoAnswer => Connect::Timeout,
                 Kind::Stranger

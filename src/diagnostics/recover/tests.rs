@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::{PeerAnswer, judge};
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_control::recover::Known;
-use ringfort_control::types::{Id, Members};
+use ringfort_control::recover::SurvivorState;
+use ringfort_control::types::{EntryId, Members};
 use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 
-fn id(index: u64) -> Option<Id> {
-    Some(Id {
+fn id(index: u64) -> Option<EntryId> {
+    Some(EntryId {
         term: 2,
         node: 1,
         index,
@@ -18,7 +18,7 @@ fn id(index: u64) -> Option<Id> {
 }
 
 /// The state of node 1, whose last entry is 5, in a group of these voters.
-fn known(voters: &[u64]) -> Known {
+fn known(voters: &[u64]) -> SurvivorState {
     let mut state = State::default();
     let birth = ClusterIdentity {
         cluster: ClusterId(1),
@@ -31,7 +31,7 @@ fn known(voters: &[u64]) -> Known {
         voters: vec![voters.iter().copied().collect()],
         learners: [9].into(),
     };
-    Known {
+    SurvivorState {
         last: id(5),
         committed: id(5),
         members,
@@ -40,7 +40,7 @@ fn known(voters: &[u64]) -> Known {
     }
 }
 
-fn verdict(known: &Known, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
+fn verdict(known: &SurvivorState, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
     let said: BTreeMap<_, _> = said
         .iter()
         .map(|(node, said)| (NodeId(*node), said.clone()))

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use crate::rescue::{AGAIN, RESCUE};
 use crate::supervisor::Supervisor;
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::WATCH_TICK;
+use ringfort_base::limits::SUPERVISOR_TICK;
 use ringfort_base::program;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::rescue;
@@ -101,7 +101,7 @@ impl Supervisor<'_> {
         child: &mut Child,
         until: Instant,
     ) -> std::io::Result<End> {
-        let mut tick = tokio::time::interval(WATCH_TICK);
+        let mut tick = tokio::time::interval(SUPERVISOR_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {

@@ -74,7 +74,7 @@ impl DocumentService {
                 let _never_closed = moved.changed().await;
                 continue;
             }
-            if self.control.group.lead().is_some() {
+            if self.control.group.leadership().is_some() {
                 if let Some(from_ms) = documents
                     .unsealed()
                     .min()

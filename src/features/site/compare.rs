@@ -171,7 +171,7 @@ impl SiteService {
                     }
                 }
                 Ready::Entry(_) | Ready::End => return Ok(page),
-                Ready::Wanting => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                Ready::NeedsFill => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
             }
         }
         Ok(Page {

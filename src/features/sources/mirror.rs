@@ -68,7 +68,7 @@ impl<'f> Vanished<'f> {
                         page.push(Key::new(entry.key().to_vec())?);
                     }
                 }
-                Ready::Wanting => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                Ready::NeedsFill => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
                 Ready::End => break,
             }
         }

@@ -132,7 +132,7 @@ impl Dispatcher {
         let Backend::Group(group) = &self.backend else {
             return Some((Leader::default(), 0));
         };
-        let (ballot, age) = group.lead()?;
+        let (ballot, age) = group.leadership()?;
         // The group's clock stops while the machine sleeps.
         Some((
             Leader {

@@ -1,5 +1,5 @@
-//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. Any
-//! node can do it.
+//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. The
+//! node that does so need not be an owner.
 
 use std::collections::BTreeMap;
 
@@ -17,70 +17,82 @@ use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
-/// Limit for the objects in one message. A larger object gets its own message.
+/// The limit for the objects in one message. A larger object gets its own message.
 const MESSAGE_BYTES: usize = 128 * 1024;
 
+/// An object that was not written in this cluster.
 pub struct Foreign {
     pub key: IndexKey,
     pub object: Object,
-    /// This cluster's floor before the other one read the object.
+    /// This cluster's purge floor from before the other cluster read the object.
     pub floor: u64,
 }
 
 impl Keys {
-    /// Returns for each object whether it is durable on a quorum. `false` means that a purge or a
-    /// new layout intervened, and the caller must read the object again. An error means that too
-    /// few owners accepted it.
-    pub async fn absorb(&self, view: &View, all: &[Foreign]) -> Vec<Result<bool, NodeError>> {
-        let rules: Vec<_> = all
+    /// Merges the objects, and returns for each whether it is durable on a quorum. `false` means
+    /// that a purge or a new layout intervened, and the caller must read the object again. An error
+    /// means that too few owners accepted it.
+    pub async fn absorb(&self, view: &View, objects: &[Foreign]) -> Vec<Result<bool, NodeError>> {
+        let rules: Vec<_> = objects
             .iter()
-            .map(|one| write_rules(view, &one.key, None).unwrap_or_default())
+            .map(|foreign| write_rules(view, &foreign.key, None).unwrap_or_default())
             .collect();
+
+        // An owner's share lists the objects that it must merge, each with its index in `objects`.
         let mut shares: BTreeMap<NodeId, Vec<(usize, &Foreign)>> = BTreeMap::new();
-        for (share, rules) in all.iter().enumerate().zip(&rules) {
-            owners_of(rules)
-                .into_iter()
-                .for_each(|owner| shares.entry(owner).or_default().push(share));
-        }
-        let mine = shares.remove(&self.me()).unwrap_or_default();
-        let others = join_all(
-            shares
-                .iter()
-                .map(|(owner, share)| self.absorb_at(view, *owner, share)),
-        );
-        let (others, here) = join(others, self.absorb_here(view, &mine)).await;
-        let mut answers: BTreeMap<usize, Vec<(NodeId, Merged)>> = BTreeMap::new();
-        for ((owner, share), merged) in shares
-            .iter()
-            .zip(others)
-            .chain([((&self.me(), &mine), here)])
-        {
-            for ((at, one), merged) in share.iter().zip(merged) {
-                if let Merged::BelowFloor(floor) = merged {
-                    self.0.store.raise_floor(one.key.partition(), floor);
-                }
-                answers.entry(*at).or_default().push((*owner, merged));
+        for (share, rules) in objects.iter().enumerate().zip(&rules) {
+            for owner in owners_of(rules) {
+                shares.entry(owner).or_default().push(share);
             }
         }
-        let now = self.view();
-        let mut outcomes = Vec::with_capacity(all.len());
-        for (at, (one, rules)) in all.iter().zip(&rules).enumerate() {
-            let (held, missed): (Vec<_>, Vec<_>) = answers
-                .remove(&at)
+
+        let local_share = shares.remove(&self.me()).unwrap_or_default();
+        let remote_results = join_all(
+            shares
+                .iter()
+                .map(|(owner, share)| self.absorb_remotely(view, *owner, share)),
+        );
+        let (remote_results, local_results) =
+            join(remote_results, self.absorb_locally(view, &local_share)).await;
+
+        let mut results: BTreeMap<usize, Vec<(NodeId, Merged)>> = BTreeMap::new();
+        for ((owner, share), merged) in shares
+            .iter()
+            .zip(remote_results)
+            .chain([((&self.me(), &local_share), local_results)])
+        {
+            for ((index, foreign), merged) in share.iter().zip(merged) {
+                if let Merged::BelowFloor(floor) = merged {
+                    self.0.store.raise_floor(foreign.key.partition(), floor);
+                }
+                results.entry(*index).or_default().push((*owner, merged));
+            }
+        }
+
+        let current_view = self.view();
+        let mut outcomes = Vec::with_capacity(objects.len());
+        for (index, (foreign, rules)) in objects.iter().zip(&rules).enumerate() {
+            let (held, missed): (Vec<_>, Vec<_>) = results
+                .remove(&index)
                 .into_iter()
                 .flatten()
                 .partition(|(_, merged)| matches!(merged, Merged::Held(_)));
             let held: Vec<NodeId> = held.into_iter().map(|(owner, _)| owner).collect();
-            for (owner, _) in missed
-                .iter()
-                .filter(|(owner, _)| *owner != self.me() && !held.is_empty())
-            {
-                self.0.cluster.missed(*owner, &one.key);
+
+            // A hint only helps if some owner holds the object.
+            if !held.is_empty() {
+                for (owner, _) in &missed {
+                    if *owner != self.me() {
+                        self.0.cluster.missed(*owner, &foreign.key);
+                    }
+                }
             }
-            let has_moved = now.assignment(one.key.partition()).epoch
-                != view.assignment(one.key.partition()).epoch;
+
+            let has_moved = current_view.assignment(foreign.key.partition()).epoch
+                != view.assignment(foreign.key.partition()).epoch;
             let unmet = rules.iter().find(|rule| !rule.is_met(&held, 0));
-            let is_refused = !has_moved && missed.iter().all(|(_, why)| *why == Merged::Refused);
+            let is_refused =
+                !has_moved && missed.iter().all(|(_, merged)| *merged == Merged::Refused);
             outcomes.push(match unmet {
                 Some(rule) if is_refused => Err(NodeError::TooFewOwners {
                     answered: held.len(),
@@ -92,12 +104,13 @@ impl Keys {
         outcomes
     }
 
-    async fn absorb_here(&self, view: &View, share: &[(usize, &Foreign)]) -> Vec<Merged> {
+    async fn absorb_locally(&self, view: &View, share: &[(usize, &Foreign)]) -> Vec<Merged> {
         let start = |(_, Foreign { key, object, floor }): &(usize, &Foreign)| {
-            let known = view
-                .bucket(key.bucket())
-                .filter(|_| self.0.cluster.is_serving())
-                .ok_or(Merged::Refused)?;
+            let known = match view.bucket(key.bucket()) {
+                Some(known) if self.0.cluster.is_serving() => known,
+                Some(_) | None => return Err(Merged::Refused),
+            };
+
             match self.0.store.merge(key, object, known.kind, *floor) {
                 Err(StoreError::BelowFloor) => {
                     Err(Merged::BelowFloor(self.0.store.floor(key.partition())))
@@ -110,9 +123,10 @@ impl Keys {
             .store
             .journal()
             .together(|| share.iter().map(start).collect());
-        let mut all = Vec::with_capacity(started.len());
-        for one in started {
-            all.push(match one {
+
+        let mut results = Vec::with_capacity(started.len());
+        for merge in started {
+            results.push(match merge {
                 Ok(Some(pending)) => pending
                     .durable()
                     .await
@@ -121,10 +135,10 @@ impl Keys {
                 Err(refused) => refused,
             });
         }
-        all
+        results
     }
 
-    async fn absorb_at(
+    async fn absorb_remotely(
         &self,
         view: &View,
         owner: NodeId,
@@ -141,13 +155,17 @@ impl Keys {
                 floor: *floor,
             };
             bytes += merge.approx_size();
-            if let Some(last) = messages.last_mut().filter(|_| bytes <= MESSAGE_BYTES) {
+
+            if bytes <= MESSAGE_BYTES
+                && let Some(last) = messages.last_mut()
+            {
                 last.push(merge);
             } else {
                 bytes = merge.approx_size();
                 messages.push(vec![merge]);
             }
         }
+
         let send = |merges: Vec<Merge>| async move {
             let count = merges.len();
             let cluster = &self.0.cluster;
@@ -155,11 +173,12 @@ impl Keys {
                 view: view.index,
                 ..cluster.frame(Request::Merges(merges), ANSWER_BUDGET)
             };
+
             if cluster.is_up(owner)
-                && let Ok(answer) = cluster
+                && let Ok(reply) = cluster
                     .ask(owner, Lane::Requests, frame.encode(), ANSWER_BUDGET)
                     .await
-                && let Response::Merged(merged) = answer.response
+                && let Response::Merged(merged) = reply.response
                 && merged.len() == count
             {
                 return merged;

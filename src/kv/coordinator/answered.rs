@@ -1,35 +1,35 @@
-//! Remembers the answers to `lww` writes that have an `Idempotency-Key`. A retry gets the first
-//! answer, even if another write has replaced the value since. The stored object does not show
-//! whether the first try was answered.
+//! Remembers the responses to `lww` writes that have an `Idempotency-Key`. A retry gets the first
+//! response, even if another write has replaced the value since. The stored object cannot serve for
+//! this, because it does not show whether the first attempt got a response.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use ringfort_store::cache_size;
 
-use crate::coordinator::Done;
+use crate::coordinator::CompletedWrite;
 use ringfort_base::id::{BucketId, OpId};
 
-/// The answers take about 1 MiB of memory at this limit.
-const ANSWERS_KEPT_MAX: u64 = 4096;
+/// The responses take about 1 MiB of memory at this limit.
+const RESPONSES_MAX: u64 = 4096;
 
-/// Oldest first. The key includes the bucket id, because a recreated bucket has the same operation
-/// ids.
+/// The latest responses, oldest first. The key includes the bucket id, because a recreated bucket
+/// has the same operation ids.
 #[derive(Default)]
-pub(crate) struct Answered(Mutex<VecDeque<((BucketId, OpId), Done)>>);
+pub(crate) struct RecentResponses(Mutex<VecDeque<((BucketId, OpId), CompletedWrite)>>);
 
-impl Answered {
-    pub(super) fn keep(&self, op: (BucketId, OpId), done: Done) {
-        let mut answers = self.0.lock();
-        if answers.len() as u64 >= cache_size::scaled(ANSWERS_KEPT_MAX) {
-            answers.pop_front();
+impl RecentResponses {
+    pub(super) fn insert(&self, op: (BucketId, OpId), done: CompletedWrite) {
+        let mut responses = self.0.lock();
+        if responses.len() as u64 >= cache_size::scaled(RESPONSES_MAX) {
+            responses.pop_front();
         }
-        answers.push_back((op, done));
+        responses.push_back((op, done));
     }
 
-    pub fn find(&self, op: (BucketId, OpId)) -> Option<Done> {
-        let answers = self.0.lock();
-        answers
+    pub fn find(&self, op: (BucketId, OpId)) -> Option<CompletedWrite> {
+        let responses = self.0.lock();
+        responses
             .iter()
             .rev()
             .find(|(known, _)| *known == op)
@@ -39,19 +39,19 @@ impl Answered {
 
 #[cfg(test)]
 mod tests {
-    use super::{ANSWERS_KEPT_MAX, Answered};
-    use crate::coordinator::Done;
+    use super::{RESPONSES_MAX, RecentResponses};
+    use crate::coordinator::CompletedWrite;
     use ringfort_base::id::{BucketId, OpId};
     use ringfort_proto::kv::causal::Context;
     use ringfort_proto::kv::object::Stamp;
 
     #[test]
     fn the_latest_answers_are_kept() {
-        let answered = Answered::default();
-        for op in 0..=ANSWERS_KEPT_MAX {
-            answered.keep(
+        let answered = RecentResponses::default();
+        for op in 0..=RESPONSES_MAX {
+            answered.insert(
                 (BucketId(1), OpId(op.into())),
-                Done {
+                CompletedWrite {
                     context: Context::new(),
                     stamp: Stamp(op),
                     acked_by: Vec::new(),

@@ -1,15 +1,15 @@
 //! Drives the writes that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner. Each write keeps its own quorum core, and its client gets the answer as
-//! soon as that core has it.
+//! message to each owner. Each write keeps its own quorum core, and its client gets the response as
+//! soon as that core has decided.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::ops::Range;
 
 use crate::Keys;
-use crate::coordinator::batcher::Turn;
+use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
-use crate::coordinator::write::{Event, Run, Step};
+use crate::coordinator::write::{CoordinatedWrite, WriteEvent, WriteStep};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::quorum::Owners;
@@ -18,96 +18,107 @@ use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 
-/// Bytes of objects in one message of a batch of writes. A larger object goes alone.
+/// The limit for the objects in one message. A larger object gets its own message.
 const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
-    /// Drives a write to completion, even after it has been answered or its client has
-    /// disconnected.
-    pub(super) fn replicate(&self, run: Box<Run>) {
-        let Some(claim) = self.0.batcher.push(run) else {
+    /// Drives a write to completion, even after its client has got a response or has disconnected.
+    pub(super) fn replicate(&self, write: Box<CoordinatedWrite>) {
+        let Some(claim) = self.0.write_batcher.push(write) else {
             return;
         };
+
         let kv = self.clone();
         worker::spawn_for_request("write", async move {
-            let (writes, turn) = claim.start().await;
-            Batch {
+            let (writes, permit) = claim.start().await;
+            WriteBatch {
                 kv,
                 writes,
-                waits: FuturesUnordered::new(),
+                in_flight: FuturesUnordered::new(),
             }
-            .run(turn)
+            .run(permit)
             .await;
         });
     }
 }
 
-struct Batch {
+struct WriteBatch {
     kv: Keys,
     #[expect(
         clippy::vec_box,
         reason = "a write has about a KiB, and the list grows under a lock"
     )]
-    writes: Vec<Box<Run>>,
-    /// Each yields events for some writes, by their index.
-    waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
+    writes: Vec<Box<CoordinatedWrite>>,
+    /// Each future yields events for some writes, together with their indexes in `writes`.
+    in_flight: FuturesUnordered<Waiting<Vec<(usize, WriteEvent)>>>,
 }
 
-/// Objects for the same set of owners.
-struct Message {
+/// The merges that go to the same set of owners in one message.
+struct MergeMessage {
     to: Owners,
     merges: Vec<Merge>,
-    /// Index, epoch and round of each write, and the positions of its merges: an optional log
+    /// The index, epoch and round of each write, and the positions of its merges: an optional log
     /// entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
 
-impl Batch {
-    async fn run(mut self, mut turn: Turn) {
-        let mut moved = self.kv.0.control.watch_index();
+impl WriteBatch {
+    async fn run(mut self, mut permit: BatchPermit) {
+        let mut view_changes = self.kv.0.control.watch_index();
         let mut timer = Timer::default();
         let mut events = Vec::new();
         self.perform();
+
         loop {
             self.handle(std::mem::take(&mut events));
             self.perform();
-            if self.writes.iter().all(|run| run.is_answered()) {
-                drop(turn.take());
+
+            if self.writes.iter().all(|write| write.has_responded()) {
+                drop(permit.take());
             }
-            let Some(until) = self.writes.iter().filter_map(|run| run.wakes_at()).min() else {
+
+            let Some(until) = self
+                .writes
+                .iter()
+                .filter_map(|write| write.next_timeout())
+                .min()
+            else {
                 return;
             };
             tokio::select! {
                 biased;
-                Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,
-                Ok(()) = moved.changed() => {}
-                () = timer.until(until) => events.extend((0..self.writes.len()).map(|at| (at, Event::Timer))),
+                Some(next) = self.in_flight.next(), if !self.in_flight.is_empty() => events = next,
+                Ok(()) = view_changes.changed() => {}
+                () = timer.until(until) => events.extend((0..self.writes.len()).map(|index| (index, WriteEvent::Timer))),
             }
         }
     }
 
-    fn handle(&mut self, events: Vec<(usize, Event)>) {
-        // Refresh the view first, so that no answer counts under an epoch that this node knows has
-        // ended.
+    fn handle(&mut self, events: Vec<(usize, WriteEvent)>) {
+        // Refresh the view first, so that no response counts under an epoch that this node knows
+        // has ended.
         let view = self.kv.view();
         let now = SteadyTime::now();
-        self.writes
-            .iter_mut()
-            .for_each(|run| run.refresh(&self.kv, &view));
-        for (at, event) in events {
-            if let Some(run) = self.writes.get_mut(at) {
-                run.handle(&self.kv, event, now);
+
+        for write in &mut self.writes {
+            write.refresh(&self.kv, &view);
+        }
+
+        for (index, event) in events {
+            if let Some(write) = self.writes.get_mut(index) {
+                write.handle(&self.kv, event, now);
             }
         }
     }
 
+    /// Collects the next steps of all writes, sends their messages and starts their waits.
     fn perform(&mut self) {
         let mut messages = Vec::new();
         let mut syncs = Vec::new();
-        for (at, run) in self.writes.iter_mut().enumerate() {
-            run.perform(&self.kv, &mut |step| match step {
-                Step::Send {
+        for (index, write) in self.writes.iter_mut().enumerate() {
+            write.perform(&self.kv, &mut |step| match step {
+                WriteStep::Send {
                     to,
                     merge,
                     entry,
@@ -117,34 +128,37 @@ impl Batch {
                     WRITE_BATCH_BYTES,
                     to,
                     (entry, merge),
-                    (at, round),
+                    (index, round),
                 ),
-                Step::Sync {
+                WriteStep::Sync {
                     pending,
                     round,
-                    nth,
-                } => syncs.push((at, round, nth, pending)),
-                Step::Reach { view, until } => {
+                    sync_number,
+                } => syncs.push((index, round, sync_number, pending)),
+                WriteStep::WaitForView { view, deadline } => {
                     let kv = self.kv.clone();
-                    self.waits.push(Box::pin(async move {
-                        kv.0.control.wait_for_index(view, until).await;
+                    self.in_flight.push(Box::pin(async move {
+                        kv.0.control.wait_for_index(view, deadline).await;
                         Vec::new()
                     }));
                 }
             });
         }
-        messages.into_iter().for_each(|message| self.send(message));
+
+        for message in messages {
+            self.send(message);
+        }
         if !syncs.is_empty() {
-            self.waits.push(Box::pin(synced(syncs)));
+            self.in_flight.push(Box::pin(wait_for_journal(syncs)));
         }
     }
 
-    fn send(
-        &self,
-        Message {
+    fn send(&self, message: MergeMessage) {
+        let MergeMessage {
             to, merges, writes, ..
-        }: Message,
-    ) {
+        } = message;
+
+        // A single merge has a request of its own, whose epoch and floor are in the frame.
         let count = merges.len();
         let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok(
@@ -167,6 +181,7 @@ impl Batch {
             ),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
+
         let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(ANSWER_BUDGET);
         let stamp = self.kv.0.cluster.stamp();
@@ -181,30 +196,33 @@ impl Batch {
             request,
         }
         .encode();
+
         for from in to {
-            let answer = self
+            let response = self
                 .kv
                 .0
                 .cluster
                 .ask(from, Lane::Requests, &body, ANSWER_BUDGET);
             let writes = writes.clone();
-            self.waits.push(Box::pin(async move {
-                let answer = answer.await.ok();
-                let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
-                    let of = |nth| {
-                        answer
-                            .as_ref()
-                            .map_or(Merged::Refused, |answer| outcome(answer, nth, count))
+            self.in_flight.push(Box::pin(async move {
+                let response = response.await.ok();
+                let to_event = |(index, epoch, round, mut merges): (_, _, _, Range<usize>)| {
+                    let result_at = |position| match &response {
+                        Some(response) => merge_result(response, position, count),
+                        None => Merged::Refused,
                     };
-                    let value = merges.next_back().map_or(Merged::Refused, of);
+
+                    // The owner counts only if it holds the log entry as well as the value.
+                    let value = merges.next_back().map_or(Merged::Refused, result_at);
                     let merged = merges
-                        .map(of)
+                        .map(result_at)
                         .find(|entry| !matches!(entry, Merged::Held(_)))
                         .unwrap_or(value);
-                    let view = answer.as_ref().map_or(0, |answer| answer.view);
+
+                    let view = response.as_ref().map_or(0, |response| response.view);
                     (
-                        at,
-                        Event::Owner {
+                        index,
+                        WriteEvent::Owner {
                             from,
                             epoch,
                             round,
@@ -213,39 +231,40 @@ impl Batch {
                         },
                     )
                 };
-                writes.into_iter().map(event).collect()
+                writes.into_iter().map(to_event).collect()
             }));
         }
     }
 }
 
-/// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new
-/// one.
+/// Adds a write's merges to a message for the same owners that stays within `bytes_max`, or else to
+/// a new message.
 fn pack(
-    messages: &mut Vec<Message>,
-    room: usize,
+    messages: &mut Vec<MergeMessage>,
+    bytes_max: usize,
     mut to: Owners,
     (entry, merge): (Option<Box<Merge>>, Merge),
-    (at, round): (usize, u32),
+    (index, round): (usize, u32),
 ) {
     to.sort_unstable();
     let bytes = merge.approx_size() + entry.as_ref().map_or(0, |entry| entry.approx_size());
     let epoch = merge.epoch;
-    let add = |message: &mut Message| {
+    let add = |message: &mut MergeMessage| {
         let first = message.merges.len();
         message.merges.extend(entry.map(|entry| *entry));
         message.merges.push(merge);
         message
             .writes
-            .push((at, epoch, round, first..message.merges.len()));
+            .push((index, epoch, round, first..message.merges.len()));
         message.bytes += bytes;
     };
+
     match messages
         .iter_mut()
-        .rfind(|message| message.bytes + bytes <= room && message.to == to)
+        .rfind(|message| message.bytes + bytes <= bytes_max && message.to == to)
     {
         Some(message) => add(message),
-        None => add(messages.push_mut(Message {
+        None => add(messages.push_mut(MergeMessage {
             to,
             merges: Vec::new(),
             writes: Vec::new(),
@@ -254,30 +273,33 @@ fn pack(
     }
 }
 
-/// The outcome of the `nth` of `count` merges.
-fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Merged {
-    match (&answer.response, count) {
-        (Response::Merged(all), _) => all.get(nth).copied().unwrap_or(Merged::Refused),
+/// Extracts the result of one merge from the response to a message with `count` merges.
+fn merge_result(frame: &ResponseFrame, position: usize, count: usize) -> Merged {
+    match (&frame.response, count) {
+        (Response::Merged(all), _) => all.get(position).copied().unwrap_or(Merged::Refused),
         (Response::Held { top, .. }, 1) => Merged::Held(*top),
         (Response::Refused(Why::Stale), 1) => Merged::Stale,
-        (Response::Refused(Why::BelowFloor), 1) => Merged::BelowFloor(answer.floor),
+        (Response::Refused(Why::BelowFloor), 1) => Merged::BelowFloor(frame.floor),
         _ => Merged::Refused,
     }
 }
 
-/// Waits for this node's journal. The newest record goes first, so that the task wakes once.
-async fn synced(syncs: Vec<(usize, u32, u32, Option<Pending>)>) -> Vec<(usize, Event)> {
+/// Waits for this node's journal. It awaits the newest record first, so that the task wakes only
+/// once.
+async fn wait_for_journal(
+    syncs: Vec<(usize, u32, u32, Option<Pending>)>,
+) -> Vec<(usize, WriteEvent)> {
     let mut events = Vec::with_capacity(syncs.len());
-    for (at, round, nth, pending) in syncs.into_iter().rev() {
+    for (index, round, sync_number, pending) in syncs.into_iter().rev() {
         let is_durable = match pending {
             Some(pending) => pending.durable().await.is_ok(),
             None => true,
         };
         events.push((
-            at,
-            Event::Journal {
+            index,
+            WriteEvent::Journal {
                 round,
-                nth,
+                sync_number,
                 is_durable,
             },
         ));
@@ -293,8 +315,8 @@ mod tests {
     use ringfort_proto::kv::object::Object;
     use ringfort_proto::message::{Sealed, WireKey};
 
-    /// The writes in each message, if a message holds `room` merges.
-    fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
+    /// Returns the writes in each message, if a message holds `capacity` merges.
+    fn packed(capacity: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge = Merge {
             key: WireKey::from(&key),
@@ -303,13 +325,13 @@ mod tests {
             floor: 0,
         };
         let mut messages = Vec::new();
-        for (at, to) in owners.iter().enumerate() {
+        for (index, to) in owners.iter().enumerate() {
             pack(
                 &mut messages,
-                room * merge.approx_size(),
+                capacity * merge.approx_size(),
                 Owners::from(to.map(NodeId)),
                 (None, merge.clone()),
-                (at, 0),
+                (index, 0),
             );
         }
         messages
@@ -337,13 +359,13 @@ mod tests {
             response,
         };
         let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
-        let outcomes = [0, 1, 2].map(|nth| outcome(&short, nth, 3));
+        let outcomes = [0, 1, 2].map(|position| merge_result(&short, position, 3));
         assert_eq!(
             outcomes,
             [Merged::Stale, Merged::Held(None), Merged::Refused]
         );
         assert_eq!(
-            outcome(&frame(Response::Refused(Why::NotYet)), 0, 3),
+            merge_result(&frame(Response::Refused(Why::NotYet)), 0, 3),
             Merged::Refused
         );
         for single in [
@@ -352,7 +374,7 @@ mod tests {
             Merged::BelowFloor(7),
             Merged::Refused,
         ] {
-            assert_eq!(outcome(&frame(single.response(0)), 0, 1), single);
+            assert_eq!(merge_result(&frame(single.response(0)), 0, 1), single);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Collects the requests for the next batch. The first one claims the batch, and the others join it
 //! until it starts.
 //!
-//! A message costs as much as several requests. So a batch waits for most of the clients that were
-//! lately at work at the same time, as the journal does. A lone client waits for nobody.
+//! A message costs as much as several requests. A batch therefore waits for most of the clients
+//! that were recently active at the same time, as the journal does. A single client does not wait.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -14,53 +14,56 @@ use tokio::time::timeout;
 
 use ringfort_base::tasks::request_queue;
 
-/// Batches that run at once. The next one waits for one of them, and grows meanwhile.
-const BATCHES_AT_ONCE: usize = 2;
-/// The longest wait for a turn and for further requests, so that a slow or distant owner does not
-/// hold up others.
+/// The number of batches that run at once. The next one waits for a permit, and grows meanwhile.
+const CONCURRENT_BATCHES_MAX: usize = 2;
+/// The longest wait for a permit and for further requests, so that a slow or distant owner does not
+/// hold up other requests.
 const WAIT_MAX: Duration = Duration::from_millis(2);
-/// A batch does not wait for more requests than these. They share the cost of its messages well
-/// enough.
-const WORTHWHILE_MAX: usize = 16;
+/// A batch does not wait for more requests than this, because so many already share the cost of its
+/// messages well enough.
+const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The claim owns the requests. A runtime that ends drops them with its task, so no thread
-    /// waits for their answers.
-    next: Mutex<Weak<Open<T>>>,
+    /// The batch that accepts requests. The reference is weak, so that the [`Claim`] owns them. A
+    /// runtime that ends then drops them with its task, and no thread waits for their responses.
+    next: Mutex<Weak<OpenBatch<T>>>,
     load: Arc<Load>,
 }
 
-struct Open<T> {
-    /// `None` once the batch has started.
+struct OpenBatch<T> {
+    /// The collected requests. `None` once the batch has started.
     requests: Mutex<Option<Vec<T>>>,
-    worthwhile: usize,
+    /// The number of requests that the batch waits for.
+    target_len: usize,
     has_enough: Notify,
 }
 
 struct Load {
-    turns: Arc<Semaphore>,
-    /// Requests in the batches that hold a [`Turn`].
+    permits: Arc<Semaphore>,
+    /// The number of requests in the batches that hold a [`BatchPermit`].
     running: AtomicUsize,
-    /// The most requests that were lately open or running at once.
+    /// An estimate of the active clients: the most requests that were recently open or running at
+    /// once.
     clients: AtomicUsize,
 }
 
-/// Its holder must start the batch.
+/// The duty to start a batch. Dropping it drops the batch's requests.
 pub struct Claim<T> {
-    open: Arc<Open<T>>,
+    open: Arc<OpenBatch<T>>,
     load: Arc<Load>,
 }
 
-/// A batch holds it until its clients have their answers. The next one grows meanwhile.
-pub type Turn = Option<Running>;
+/// A batch holds its permit until its clients have their responses. The next batch grows meanwhile.
+pub type BatchPermit = Option<RunningBatch>;
 
-pub struct Running {
+pub struct RunningBatch {
+    /// `None` if the batch started after [`WAIT_MAX`] without a permit.
     _permit: Option<OwnedSemaphorePermit>,
     requests: usize,
     load: Arc<Load>,
 }
 
-impl Drop for Running {
+impl Drop for RunningBatch {
     fn drop(&mut self) {
         self.load
             .running
@@ -70,11 +73,11 @@ impl Drop for Running {
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
-        let turns = Arc::new(Semaphore::new(BATCHES_AT_ONCE));
+        let permits = Arc::new(Semaphore::new(CONCURRENT_BATCHES_MAX));
         Self {
             next: Mutex::default(),
             load: Arc::new(Load {
-                turns,
+                permits,
                 running: 0.into(),
                 clients: 0.into(),
             }),
@@ -83,22 +86,24 @@ impl<T> Default for Batcher<T> {
 }
 
 impl<T> Batcher<T> {
+    /// Adds a request to the open batch. If there is none, opens one and returns its [`Claim`].
     pub fn push(&self, request: T) -> Option<Claim<T>> {
         let mut next = self.next.lock();
         if let Some(open) = next.upgrade()
             && let Some(requests) = &mut *open.requests.lock()
         {
             requests.push(request);
-            self.load.note(requests.len());
-            if requests.len() == open.worthwhile {
+            self.load.update_estimate(requests.len());
+            if requests.len() == open.target_len {
                 open.has_enough.notify_one();
             }
             return None;
         }
-        let worthwhile = (self.load.note(1) * 3 / 4).min(WORTHWHILE_MAX);
-        let open = Arc::new(Open {
+
+        let target_len = (self.load.update_estimate(1) * 3 / 4).min(TARGET_LEN_MAX);
+        let open = Arc::new(OpenBatch {
             requests: Mutex::new(Some(vec![request])),
-            worthwhile,
+            target_len,
             has_enough: Notify::new(),
         });
         *next = Arc::downgrade(&open);
@@ -110,30 +115,35 @@ impl<T> Batcher<T> {
 }
 
 impl Load {
-    /// Returns the new estimate of the clients.
-    fn note(&self, open: usize) -> usize {
-        let now = open + self.running.load(Ordering::Relaxed);
-        self.clients.fetch_max(now, Ordering::Relaxed).max(now)
+    /// Raises the estimate of the clients to the present load, and returns it.
+    fn update_estimate(&self, open_requests: usize) -> usize {
+        let active = open_requests + self.running.load(Ordering::Relaxed);
+        self.clients
+            .fetch_max(active, Ordering::Relaxed)
+            .max(active)
     }
 }
 
 impl<T> Claim<T> {
-    pub async fn start(self) -> (Vec<T>, Turn) {
+    /// Waits for more requests and for a permit, then closes the batch and returns its requests.
+    pub async fn start(self) -> (Vec<T>, BatchPermit) {
         let Self { open, load } = self;
         let wait = async {
-            if open.worthwhile > 1 {
+            if open.target_len > 1 {
                 open.has_enough.notified().await;
             }
-            Arc::clone(&load.turns).acquire_owned().await.ok()
+            Arc::clone(&load.permits).acquire_owned().await.ok()
         };
         let permit = timeout(WAIT_MAX, wait).await.ok().flatten();
+
         // Let requests that have already arrived join the batch.
         request_queue::after_ready_tasks().await;
         let requests = open.requests.lock().take().unwrap_or_default();
         let running = load.running.fetch_add(requests.len(), Ordering::Relaxed) + requests.len();
-        // The estimate sinks slowly, but at once if it made this batch wait in vain.
+
+        // The estimate decays slowly, but drops at once if it made this batch wait in vain.
         let lower = |clients: usize| {
-            if requests.len() < open.worthwhile {
+            if requests.len() < open.target_len {
                 requests.len()
             } else {
                 running.max(clients - clients.div_ceil(16))
@@ -141,12 +151,13 @@ impl<T> Claim<T> {
         };
         load.clients
             .update(Ordering::Relaxed, Ordering::Relaxed, lower);
-        let turn = Running {
+
+        let running_batch = RunningBatch {
             _permit: permit,
             requests: requests.len(),
             load,
         };
-        (requests, Some(turn))
+        (requests, Some(running_batch))
     }
 }
 
@@ -159,7 +170,7 @@ mod tests {
         let batcher = Batcher::default();
         let began = tokio::time::Instant::now();
         let mut unanswered = Vec::new();
-        for write in 0..BATCHES_AT_ONCE {
+        for write in 0..CONCURRENT_BATCHES_MAX {
             unanswered.push(batcher.push(write).unwrap().start().await);
         }
         assert!(began.elapsed().is_zero());
@@ -189,7 +200,7 @@ mod tests {
                 assert!(batcher.push(request).is_none());
             }
         };
-        let ((requests, _turn), ()) = tokio::join!(batcher.push(0).unwrap().start(), others);
+        let ((requests, _permit), ()) = tokio::join!(batcher.push(0).unwrap().start(), others);
         assert_eq!((requests.len(), began.elapsed()), (6, Duration::ZERO));
     }
 

@@ -5,7 +5,7 @@ use futures_util::stream::FuturesUnordered;
 use ringfort_proto::kv::bucket::Kind;
 
 use crate::Keys;
-use crate::coordinator::{Done, WriteRequest};
+use crate::coordinator::{CompletedWrite, WriteRequest};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
@@ -18,23 +18,27 @@ use ringfort_runtime::cluster::Forwarding;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting};
 use ringfort_runtime::error::NodeError;
 
-/// The result of trying the owners in turn.
-enum Round {
-    Over(Result<Done, NodeError>),
-    /// The owners refused because their views are newer. Holds the highest view index.
-    Behind(u64),
+/// The result of trying the owners one after the other, under one view.
+enum AttemptResult {
+    Finished(Result<CompletedWrite, NodeError>),
+    /// The owners refused because their views are newer. The value is the highest of their view
+    /// indexes.
+    StaleView(u64),
 }
 
 impl Keys {
-    /// Has an owner coordinate the write, and returns that owner's result.
-    pub(crate) async fn forward(&self, wanted: &WriteRequest) -> Result<Done, NodeError> {
+    /// Sends the write to an owner, which coordinates it, and returns that owner's result.
+    pub(crate) async fn forward(
+        &self,
+        request: &WriteRequest,
+    ) -> Result<CompletedWrite, NodeError> {
         loop {
             let view = self.view();
-            match self.forward_by(&view, wanted).await? {
-                Round::Over(result) => return result,
-                Round::Behind(index)
-                    if self.0.control.wait_for_index(index, wanted.deadline).await => {}
-                Round::Behind(_) => {
+            match self.try_forward(&view, request).await? {
+                AttemptResult::Finished(result) => return result,
+                AttemptResult::StaleView(index)
+                    if self.0.control.wait_for_index(index, request.deadline).await => {}
+                AttemptResult::StaleView(_) => {
                     return Err(NodeError::TooFewOwners {
                         answered: 0,
                         need: 1,
@@ -44,33 +48,42 @@ impl Keys {
         }
     }
 
-    async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
-        let key = &wanted.key;
+    async fn try_forward(
+        &self,
+        view: &View,
+        request: &WriteRequest,
+    ) -> Result<AttemptResult, NodeError> {
+        let key = &request.key;
         let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let owners = self.0.cluster.nearest(
             view.assignment(key.partition())
                 .write_owners(known.numbers)
                 .collect(),
         );
+
         let forwarding = self.0.cluster.begin_forward();
         let core = Forward::new(
             owners,
             SteadyTime::now().as_millis(),
-            wanted.deadline.as_millis(),
+            request.deadline.as_millis(),
         );
+
+        // A patch must not be applied twice, so a record goes to the next owner only if the
+        // previous one certainly did nothing.
         let core = if known.kind == Kind::Map {
             core.once()
         } else {
             core
         };
-        Run {
+
+        ForwardAttempt {
             kv: self,
             view,
-            wanted,
+            request,
             forwarding,
             core,
-            waits: FuturesUnordered::new(),
-            ahead: 0,
+            in_flight: FuturesUnordered::new(),
+            newest_view: 0,
             failure: None,
         }
         .run()
@@ -78,20 +91,22 @@ impl Keys {
     }
 }
 
-struct Run<'r> {
+struct ForwardAttempt<'r> {
     kv: &'r Keys,
     view: &'r View,
-    wanted: &'r WriteRequest,
+    request: &'r WriteRequest,
     forwarding: Forwarding,
     core: Forward,
-    waits: FuturesUnordered<Waiting<(NodeId, OwnerAnswer)>>,
-    ahead: u64,
+    in_flight: FuturesUnordered<Waiting<(NodeId, OwnerResponse)>>,
+    /// The highest view index of an owner that refused the write as stale.
+    newest_view: u64,
+    /// The latest failure that an owner reported.
     failure: Option<Failure>,
 }
 
-/// A failure that every owner would report ends the write. After a failure local to one owner, the
-/// next one is tried.
-fn input_of(failure: &Failure) -> forward::Input {
+/// A failure that every owner would report ends the write. After a failure that is local to one
+/// owner, the core tries the next owner.
+fn input_for_failure(failure: &Failure) -> forward::Input {
     match failure {
         Failure::Refused(_) | Failure::TooLarge { .. } => forward::Input::Failed,
         Failure::Busy
@@ -102,19 +117,20 @@ fn input_of(failure: &Failure) -> forward::Input {
     }
 }
 
-enum OwnerAnswer {
+/// An owner's immediate response. The result of the write arrives later, in a separate message.
+enum OwnerResponse {
     Input(forward::Input),
     Stale(u64),
 }
 
-impl Run<'_> {
-    async fn run(mut self) -> Result<Round, NodeError> {
+impl ForwardAttempt<'_> {
+    async fn run(mut self) -> Result<AttemptResult, NodeError> {
         loop {
             while let Some(effect) = self.core.poll_effect() {
                 match effect {
-                    forward::Effect::Ask(to) => self.ask(to),
+                    forward::Effect::Ask(to) => self.send(to),
                     forward::Effect::GiveUp { perhaps_done: true } => {
-                        return Ok(Round::Over(Err(NodeError::OutcomeUnknown {
+                        return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown {
                             acked_by: Vec::new(),
                         })));
                     }
@@ -122,9 +138,11 @@ impl Run<'_> {
                         perhaps_done: false,
                     } => {
                         return Ok(match self.failure.take() {
-                            Some(failure) => Round::Over(Err(failure.into())),
-                            None if self.ahead > self.view.index => Round::Behind(self.ahead),
-                            None => Round::Over(Err(NodeError::TooFewOwners {
+                            Some(failure) => AttemptResult::Finished(Err(failure.into())),
+                            None if self.newest_view > self.view.index => {
+                                AttemptResult::StaleView(self.newest_view)
+                            }
+                            None => AttemptResult::Finished(Err(NodeError::TooFewOwners {
                                 answered: 0,
                                 need: 1,
                             })),
@@ -132,47 +150,48 @@ impl Run<'_> {
                     }
                 }
             }
+
             let until = self
                 .core
                 .poll_timeout()
                 .map_or_else(SteadyTime::now, SteadyTime::from_millis);
-            let rest = until.remaining();
+            let remaining = until.remaining();
             tokio::select! {
                 Some((from, ended)) = self.forwarding.ended.recv() => match ended {
                     Ended::Ok { context, stamp, acked_by } => {
-                        return Ok(Round::Over(Ok(Done { context, stamp, acked_by })));
+                        return Ok(AttemptResult::Finished(Ok(CompletedWrite { context, stamp, acked_by })));
                     }
                     Ended::Unknown { acked_by } => {
-                        return Ok(Round::Over(Err(NodeError::OutcomeUnknown { acked_by })));
+                        return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown { acked_by })));
                     }
                     Ended::Failed(failure) => {
-                        self.core.handle(from, input_of(&failure), SteadyTime::now().as_millis());
+                        self.core.handle(from, input_for_failure(&failure), SteadyTime::now().as_millis());
                         self.failure = Some(failure);
                     }
                 },
-                Some((from, heard)) = self.waits.next(), if !self.waits.is_empty() => {
-                    let input = match heard {
-                        OwnerAnswer::Input(input) => input,
-                        OwnerAnswer::Stale(view) => {
-                            self.ahead = self.ahead.max(view);
+                Some((from, response)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    let input = match response {
+                        OwnerResponse::Input(input) => input,
+                        OwnerResponse::Stale(view) => {
+                            self.newest_view = self.newest_view.max(view);
                             forward::Input::NotDone
                         }
                     };
                     self.core.handle(from, input, SteadyTime::now().as_millis());
                 }
-                () = tokio::time::sleep(rest) => self.core.handle_timeout(SteadyTime::now().as_millis()),
+                () = tokio::time::sleep(remaining) => self.core.handle_timeout(SteadyTime::now().as_millis()),
             }
         }
     }
 
-    fn ask(&self, to: NodeId) {
+    fn send(&self, to: NodeId) {
         let WriteRequest {
             key,
             update,
             w,
             deadline,
             ..
-        } = self.wanted;
+        } = self.request;
         let forwarded = Forwarded {
             job: self.forwarding.job,
             key: WireKey::from(key),
@@ -183,41 +202,43 @@ impl Run<'_> {
             keyed: update.keyed,
             w: *w,
         };
+
         let left_ms = time::millis(deadline.remaining());
-        let body = self.kv.question(
+        let body = self.kv.encode_request(
             self.view,
             key.partition(),
             left_ms,
             Request::Forward(Box::new(forwarded)),
         );
-        let answer = self
+        let pending = self
             .kv
             .0
             .cluster
             .ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        self.waits.push(Box::pin(async move {
-            let heard = match answer.await {
+
+        self.in_flight.push(Box::pin(async move {
+            let response = match pending.await {
                 Ok(ResponseFrame {
                     response: Response::Received,
                     ..
-                }) => OwnerAnswer::Input(forward::Input::Received),
+                }) => OwnerResponse::Input(forward::Input::Received),
                 Ok(ResponseFrame {
                     response: Response::Refused(Why::Stale),
                     view,
                     ..
-                }) => OwnerAnswer::Stale(view),
-                Ok(_) => OwnerAnswer::Input(forward::Input::NotDone),
-                Err(NotAnswered::NotSent) => OwnerAnswer::Input(forward::Input::NotDone),
-                Err(NotAnswered::Silent) => OwnerAnswer::Input(forward::Input::Silent),
+                }) => OwnerResponse::Stale(view),
+                Ok(_) => OwnerResponse::Input(forward::Input::NotDone),
+                Err(NotAnswered::NotSent) => OwnerResponse::Input(forward::Input::NotDone),
+                Err(NotAnswered::Silent) => OwnerResponse::Input(forward::Input::Silent),
             };
-            (to, heard)
+            (to, response)
         }));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::input_of;
+    use super::input_for_failure;
     use ringfort_proto::kv::forward::Input;
     use ringfort_proto::kv::object::apply::Refusal;
     use ringfort_proto::message::Failure;
@@ -233,11 +254,17 @@ mod tests {
                 need: 2,
             },
         ];
-        assert!(own.iter().all(|failure| input_of(failure) == Input::Undone));
+        assert!(
+            own.iter()
+                .all(|failure| input_for_failure(failure) == Input::Undone)
+        );
         assert_eq!(
-            input_of(&Failure::Refused(Refusal::ConditionFailed)),
+            input_for_failure(&Failure::Refused(Refusal::ConditionFailed)),
             Input::Failed
         );
-        assert_eq!(input_of(&Failure::TooLarge { len: 9 }), Input::Failed);
+        assert_eq!(
+            input_for_failure(&Failure::TooLarge { len: 9 }),
+            Input::Failed
+        );
     }
 }

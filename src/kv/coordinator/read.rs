@@ -1,6 +1,5 @@
-//! A read that this node coordinates. The request's task reads the local copy. A `batch` then
-//! carries the messages to the other owners, until the read has answered and repaired those that
-//! are behind.
+//! Coordinates a read. The request's task reads the local copy. A `batch` then carries the messages
+//! to the other owners, until the read has responded and has repaired the owners that are behind.
 
 mod batch;
 
@@ -24,13 +23,14 @@ use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
-/// How many owners must answer a read.
+/// How many owners must respond to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Level {
-    /// `?r=`, already validated.
+pub struct ReadLevel {
+    /// The client's `?r=`, which the caller has validated.
     pub r: Option<u8>,
+    /// Whether every owner must respond.
     pub all: bool,
-    /// An owner whose copy the answer must include.
+    /// An owner whose copy the result must include.
     pub(crate) including: Option<NodeId>,
 }
 
@@ -39,24 +39,29 @@ impl Keys {
     pub(crate) async fn read_object(
         &self,
         key: &IndexKey,
-        level: Level,
+        level: ReadLevel,
         deadline: SteadyTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let answer = loop {
-            let (tell, told) = oneshot::channel();
-            let mut run =
-                Run::begin(self, key, level, deadline, tell).ok_or(NodeError::BucketGone)?;
-            run.perform(self);
-            if run.has_work() {
-                batch::join(self, run);
+            let (sender, receiver) = oneshot::channel();
+            let mut coordinated = CoordinatedRead::begin(self, key, level, deadline, sender)
+                .ok_or(NodeError::BucketGone)?;
+            coordinated.perform(self);
+            if coordinated.has_work() {
+                batch::join(self, coordinated);
             }
-            match told.await.map_err(|_batch_is_gone| NodeError::NotSettled)? {
-                Ending::Answer(answer) => break answer,
-                Ending::Stale { view } => {
+
+            match receiver
+                .await
+                .map_err(|_batch_is_gone| NodeError::NotSettled)?
+            {
+                ReadResult::Answer(answer) => break answer,
+                ReadResult::Stale { view } => {
                     _ = Box::pin(self.0.control.wait_for_index(view, deadline)).await
                 }
             }
         };
+
         match answer {
             read::Answer::Found(found) => Ok(found),
             read::Answer::NoQuorum { answered, need } => {
@@ -66,7 +71,7 @@ impl Keys {
         }
     }
 
-    /// Reads from the nearest synced owner that answers.
+    /// Reads from the nearest synced owner that responds.
     pub(crate) async fn read_one(
         &self,
         key: &IndexKey,
@@ -75,19 +80,18 @@ impl Keys {
         let view = self.view();
         let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(key.partition());
-        for owner in self
-            .0
-            .cluster
-            .nearest(rule(assignment.reads(known.numbers)).owners)
-        {
+        let owners = rule(assignment.reads(known.numbers)).owners;
+
+        for owner in self.0.cluster.nearest(owners) {
             if owner == self.me() {
                 match self.0.store.read(key) {
                     Ok(found) if self.0.cluster.is_serving() => return Ok(found),
                     Ok(_) | Err(_) => continue,
                 }
             }
+
             let left_ms = time::millis(deadline.remaining());
-            let body = self.question(
+            let body = self.encode_request(
                 &view,
                 key.partition(),
                 left_ms,
@@ -95,7 +99,7 @@ impl Keys {
                     key: WireKey::from(key),
                 },
             );
-            let Ok(answer) = self
+            let Ok(frame) = self
                 .0
                 .cluster
                 .ask(owner, Lane::Requests, body, ANSWER_BUDGET)
@@ -103,7 +107,8 @@ impl Keys {
             else {
                 continue;
             };
-            let Response::Object(held) = answer.response else {
+
+            let Response::Object(held) = frame.response else {
                 continue;
             };
             let Some(sealed) = held else { return Ok(None) };
@@ -119,13 +124,13 @@ impl Keys {
 }
 
 #[derive(Debug, PartialEq)]
-enum OwnerAnswer {
+enum OwnerResponse {
     Owner(NodeId, read::Input),
-    /// The read's epoch is outdated for this owner. Holds the index of the owner's view.
+    /// The read's epoch is outdated for this owner. The number is the index of the owner's view.
     Stale(NodeId, u64),
 }
 
-enum Ending {
+enum ReadResult {
     Answer(read::Answer),
     /// The read must begin again when this node's view has reached that index.
     Stale {
@@ -134,52 +139,60 @@ enum Ending {
 }
 
 /// One read in progress.
-pub(crate) struct Run {
+pub(crate) struct CoordinatedRead {
     key: IndexKey,
     deadline: SteadyTime,
     known: Known,
     view: Arc<View>,
-    /// The partition's floor before any owner was asked.
+    /// The partition's purge floor from before any owner was read.
     floor: u64,
     core: Read,
-    /// All owners were asked and the client still waits, so an owner that answers is among the
-    /// fastest.
-    is_race: bool,
+    /// Whether the read went to all owners and the client still waits. An owner that responds in
+    /// that time is among the fastest.
+    samples_latency: bool,
     /// The highest view index of an owner that refused the read as stale.
-    ahead: u64,
-    /// The owners that the batch must ask for a digest.
-    wants_digests: Owners,
-    /// Answers to the read's own messages, until the batch takes them.
-    waits: Vec<Waiting<OwnerAnswer>>,
-    tell: Option<oneshot::Sender<Ending>>,
+    newest_view: u64,
+    /// The owners from which the batch must request a digest.
+    digest_owners: Owners,
+    /// The pending responses to the read's own messages, until the batch takes them over.
+    in_flight: Vec<Waiting<OwnerResponse>>,
+    /// The channel to the client's task. `None` once the result has been sent.
+    sender: Option<oneshot::Sender<ReadResult>>,
 }
 
-fn core_of(
+/// Chooses the owners and the quorum of a read. Returns `None` if the bucket is gone.
+fn new_core(
     kv: &Keys,
     view: &View,
     key: &IndexKey,
-    level: Level,
+    level: ReadLevel,
     deadline: SteadyTime,
 ) -> Option<(Known, Fanout, Read)> {
     let known = view.bucket(key.bucket())?;
     let assignment = view.assignment(key.partition());
     let mut read = rule(assignment.reads(known.numbers));
+
     let now_ms = SteadyTime::now().as_millis();
     let fanout =
         kv.0.read_sampler
             .lock()
             .choose(kv.me(), &mut read.owners, now_ms);
     read.owners = kv.0.cluster.nearest(read.owners);
+
+    // The owner that must be included goes first. The sort is stable, so the others keep their
+    // order.
     let included = level.including.filter(|owner| read.owners.contains(owner));
     read.owners.sort_by_key(|owner| Some(*owner) != included);
-    let more = if level.all {
+
+    let requested_need = if level.all {
         read.owners.len()
     } else {
         level.r.map_or(0, usize::from)
     };
-    read.need = read.need.max(more);
+    read.need = read.need.max(requested_need);
+
     let settle = assignment.settles(known.numbers).map(rule).collect();
-    let core = Read::new(
+    let mut core = Read::new(
         known.kind,
         read,
         settle,
@@ -187,24 +200,23 @@ fn core_of(
         now_ms,
         deadline.as_millis(),
     );
-    Some((
-        known,
-        fanout,
-        included.into_iter().fold(core, Read::including),
-    ))
+    if let Some(owner) = included {
+        core = core.including(owner);
+    }
+    Some((known, fanout, core))
 }
 
-impl Run {
-    /// `None` if the bucket is gone.
+impl CoordinatedRead {
+    /// Returns `None` if the bucket is gone.
     fn begin(
         kv: &Keys,
         key: &IndexKey,
-        level: Level,
+        level: ReadLevel,
         deadline: SteadyTime,
-        tell: oneshot::Sender<Ending>,
+        sender: oneshot::Sender<ReadResult>,
     ) -> Option<Box<Self>> {
         let view = kv.view();
-        let (known, fanout, core) = core_of(kv, &view, key, level, deadline)?;
+        let (known, fanout, core) = new_core(kv, &view, key, level, deadline)?;
         Some(Box::new(Self {
             key: key.clone(),
             deadline,
@@ -212,53 +224,57 @@ impl Run {
             view,
             floor: kv.0.store.floor(key.partition()),
             core,
-            is_race: fanout == Fanout::All && level.including.is_none(),
-            ahead: 0,
-            wants_digests: Owners::new(),
-            waits: Vec::new(),
-            tell: Some(tell),
+            samples_latency: fanout == Fanout::All && level.including.is_none(),
+            newest_view: 0,
+            digest_owners: Owners::new(),
+            in_flight: Vec::new(),
+            sender: Some(sender),
         }))
     }
 
-    /// A read ends when its client leaves, because the client's request slot is what limits the
-    /// number of reads.
+    /// Whether the read must still be driven. A read ends when its client disconnects, because the
+    /// client's request slot is what limits the number of reads.
     fn has_work(&self) -> bool {
-        !self.core.is_done() && !self.tell.as_ref().is_some_and(oneshot::Sender::is_closed)
+        !self.core.is_done() && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
     }
 
     fn epoch(&self) -> u64 {
         self.view.assignment(self.key.partition()).epoch
     }
 
-    fn handle(&mut self, kv: &Keys, answer: OwnerAnswer, now: SteadyTime) {
-        match answer {
-            OwnerAnswer::Owner(from, input) => {
-                if self.is_race && input != read::Input::Refused {
+    fn handle(&mut self, kv: &Keys, response: OwnerResponse, now: SteadyTime) {
+        match response {
+            OwnerResponse::Owner(from, input) => {
+                if self.samples_latency && input != read::Input::Refused {
                     kv.0.read_sampler.lock().was_fast(from);
                 }
                 self.core.handle(from, input, now.as_millis());
             }
-            OwnerAnswer::Stale(from, view) => {
-                self.ahead = self.ahead.max(view);
+            OwnerResponse::Stale(from, view) => {
+                self.newest_view = self.newest_view.max(view);
                 self.core.handle(from, read::Input::Stale, now.as_millis());
             }
         }
     }
 
+    /// Performs the core's effects. It leaves requests for digests to the batch, which combines
+    /// them.
     fn perform(&mut self, kv: &Keys) {
         let me = kv.me();
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                read::Effect::Answer(answer) => self.end(Ending::Answer(answer)),
+                read::Effect::Answer(answer) => self.end(ReadResult::Answer(answer)),
                 read::Effect::Refresh => {
-                    self.end(Ending::Stale { view: self.ahead });
+                    self.end(ReadResult::Stale {
+                        view: self.newest_view,
+                    });
                     // This closes the core, which must repair nothing under outdated rules.
                     self.core.handle_timeout(SteadyTime::now().as_millis());
                 }
                 read::Effect::AskObject { to } if to == me => {
-                    self.look_here(kv, read::Input::Object)
+                    self.read_locally(kv, read::Input::Object)
                 }
-                read::Effect::AskObject { to } => self.ask(
+                read::Effect::AskObject { to } => self.send(
                     kv,
                     to,
                     Request::Object {
@@ -266,17 +282,17 @@ impl Run {
                     },
                 ),
                 read::Effect::AskDigest { to } if to == me => {
-                    self.look_here(kv, |object| {
+                    self.read_locally(kv, |object| {
                         read::Input::Digest(object.map(|object| object.context.clone()))
                     });
                 }
-                read::Effect::AskDigest { to } => self.wants_digests.push(to),
+                read::Effect::AskDigest { to } => self.digest_owners.push(to),
                 read::Effect::WriteBack { to, object, round } if to == me => {
-                    self.merge_here(kv, &object, round)
+                    self.merge_locally(kv, &object, round)
                 }
                 read::Effect::WriteBack { to, object, round } => {
                     let object = Sealed::of(&self.key, &object);
-                    self.ask(
+                    self.send(
                         kv,
                         to,
                         Request::Merge {
@@ -290,21 +306,27 @@ impl Run {
         }
     }
 
-    fn end(&mut self, ending: Ending) {
-        self.is_race = false;
-        if let Some(tell) = self.tell.take() {
-            let _client_gone = tell.send(ending);
+    fn end(&mut self, result: ReadResult) {
+        self.samples_latency = false;
+        if let Some(sender) = self.sender.take() {
+            let _client_gone = sender.send(result);
         }
     }
 
-    fn look_here(&mut self, kv: &Keys, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
-        let now = kv.view();
+    fn read_locally(
+        &mut self,
+        kv: &Keys,
+        to_input: impl FnOnce(Option<Arc<Object>>) -> read::Input,
+    ) {
+        let current_view = kv.view();
         let partition = self.key.partition();
-        let input = if now.assignment(partition).epoch != self.epoch() {
+        let input = if current_view.assignment(partition).epoch != self.epoch() {
             read::Input::Stale
         } else if kv.0.cluster.is_serving() {
             // Other owners can serve an object that is damaged here.
-            kv.0.store.read(&self.key).map_or(read::Input::Refused, say)
+            kv.0.store
+                .read(&self.key)
+                .map_or(read::Input::Refused, to_input)
         } else {
             read::Input::Refused
         };
@@ -312,28 +334,29 @@ impl Run {
             .handle(kv.me(), input, SteadyTime::now().as_millis());
     }
 
-    fn merge_here(&mut self, kv: &Keys, object: &Object, round: u32) {
+    fn merge_locally(&mut self, kv: &Keys, object: &Object, round: u32) {
         let me = kv.me();
         let merged =
             kv.0.store
                 .merge(&self.key, object, self.known.kind, self.floor);
+
         let kv = kv.clone();
         let partition = self.key.partition();
         let epoch = self.epoch();
-        self.waits.push(Box::pin(async move {
+        self.in_flight.push(Box::pin(async move {
             let durable = match merged {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
                 Ok(None) => true,
-                Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, kv.view().index),
+                Err(StoreError::BelowFloor) => return OwnerResponse::Stale(me, kv.view().index),
                 Err(_) => false,
             };
             // As on any other owner, a merge that came too late for the partition's new owners does
             // not count.
-            let now = kv.view();
-            if now.assignment(partition).epoch != epoch {
-                return OwnerAnswer::Stale(me, now.index);
+            let current_view = kv.view();
+            if current_view.assignment(partition).epoch != epoch {
+                return OwnerResponse::Stale(me, current_view.index);
             }
-            OwnerAnswer::Owner(
+            OwnerResponse::Owner(
                 me,
                 if durable {
                     read::Input::Held { round }
@@ -344,7 +367,7 @@ impl Run {
         }));
     }
 
-    fn ask(&mut self, kv: &Keys, to: NodeId, request: Request) {
+    fn send(&mut self, kv: &Keys, to: NodeId, request: Request) {
         let left_ms = time::millis(self.deadline.remaining());
         let body = kv.0.cluster.question_at(
             &self.view,
@@ -353,28 +376,31 @@ impl Run {
             left_ms,
             request,
         );
-        let answer = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+
+        let pending = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         let key = self.key.clone();
         let kv = kv.clone();
-        self.waits.push(Box::pin(async move {
-            let Ok(answer) = answer.await else {
-                return OwnerAnswer::Owner(to, read::Input::Refused);
+        self.in_flight.push(Box::pin(async move {
+            let Ok(frame) = pending.await else {
+                return OwnerResponse::Owner(to, read::Input::Refused);
             };
-            let input = match answer.response {
+
+            let input = match frame.response {
                 Response::Held { round, .. } => read::Input::Held { round },
                 Response::Object(None) => read::Input::Object(None),
                 Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
-                        object.rebase(answer.steady_ms, SteadyTime::now().as_millis());
+                        object.rebase(frame.steady_ms, SteadyTime::now().as_millis());
                         read::Input::Object(Some(Arc::new(object)))
                     }
                     Err(_damaged) => read::Input::Refused,
                 },
-                Response::Refused(Why::Stale) => return OwnerAnswer::Stale(to, answer.view),
+                Response::Refused(Why::Stale) => return OwnerResponse::Stale(to, frame.view),
                 Response::Refused(Why::BelowFloor) => {
-                    // Read again under the same rules.
-                    kv.0.store.raise_floor(key.partition(), answer.floor);
-                    return OwnerAnswer::Stale(to, answer.view);
+                    // The owner has purged tombstones since the read began, so read again under the
+                    // same rules with its floor.
+                    kv.0.store.raise_floor(key.partition(), frame.floor);
+                    return OwnerResponse::Stale(to, frame.view);
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,
                 Response::Objects { .. } | Response::Digests { .. } => read::Input::Refused,
@@ -400,7 +426,7 @@ impl Run {
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };
-            OwnerAnswer::Owner(to, input)
+            OwnerResponse::Owner(to, input)
         }));
     }
 }

@@ -1,4 +1,5 @@
-//! One timer for all waits of a request. It is reset only when the deadline changes, which is rare.
+//! Provides one timer for all waits of a task. The timer is reset only when the deadline changes,
+//! which is rare.
 
 use std::pin::Pin;
 
@@ -10,14 +11,16 @@ use ringfort_base::time::{self, SteadyTime};
 pub struct Timer(Option<(SteadyTime, Pin<Box<Sleep>>)>);
 
 impl Timer {
-    pub fn until(&mut self, until: SteadyTime) -> Pin<&mut Sleep> {
-        let rest = until.remaining();
+    /// Returns a future that completes at `deadline`.
+    pub fn until(&mut self, deadline: SteadyTime) -> Pin<&mut Sleep> {
+        let remaining = deadline.remaining();
         let (set_for, sleep) = self
             .0
-            .get_or_insert_with(|| (until, Box::pin(tokio::time::sleep(rest))));
-        if *set_for != until {
-            *set_for = until;
-            sleep.as_mut().reset((time::mono() + rest).into());
+            .get_or_insert_with(|| (deadline, Box::pin(tokio::time::sleep(remaining))));
+
+        if *set_for != deadline {
+            *set_for = deadline;
+            sleep.as_mut().reset((time::mono() + remaining).into());
         }
         sleep.as_mut()
     }

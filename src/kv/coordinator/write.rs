@@ -1,5 +1,5 @@
-//! A write that this node coordinates. It first fetches any version that the client has read and
-//! this node lacks, then creates the new version, sends it to all owners at once, and answers when
+//! Coordinates a write. The coordinator first fetches any version that the client has read and this
+//! node lacks. It then creates the new version, sends it to all owners at once, and responds when
 //! enough of them hold it. `batch` carries the messages.
 
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::Keys;
-use crate::coordinator::read::Level;
-use crate::coordinator::{Done, WriteRequest, write_rules};
+use crate::coordinator::read::ReadLevel;
+use crate::coordinator::{CompletedWrite, WriteRequest, write_rules};
 use crate::maps::OPTIONAL_QUORUM_BUDGET;
-use crate::mint::{Minted, Rule, Version};
+use crate::mint::{MintRule, Minted, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
 use ringfort_base::time::SteadyTime;
@@ -24,151 +24,166 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Pending, StoreError};
 
-pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
+pub(crate) type PendingWrite = oneshot::Receiver<Result<CompletedWrite, NodeError>>;
 
 /// A write that this node has applied, and not yet sent to the other owners.
 pub(crate) struct LocalWrite {
     view: Arc<View>,
-    /// The partition's floor from before the key was read.
+    /// The partition's purge floor from before the key was read.
     floor: u64,
     minted: Minted,
-    /// Its stamp is fixed, so it is not minted again above a higher one.
-    is_fixed: bool,
+    /// Whether the stamp is fixed, so that the version is not minted again above a higher one.
+    has_fixed_stamp: bool,
 }
 
 impl Keys {
     /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge
     /// in time.
-    pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
-        let local = self.write_locally(&wanted).await?;
-        self.finish_write(wanted, local).await
+    pub(crate) async fn coordinate(
+        &self,
+        request: WriteRequest,
+    ) -> Result<CompletedWrite, NodeError> {
+        let local = self.write_locally(&request).await?;
+        self.finish_write(request, local).await
     }
 
-    /// The first half of [`Self::coordinate`]. After an error, the write has had no effect.
+    /// Runs the first half of [`Self::coordinate`], which creates the version. After an error, the
+    /// write has had no effect.
     pub(crate) async fn write_locally(
         &self,
-        wanted: &WriteRequest,
+        request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // On a node that has heard no other, the write would reach no quorum, and surface later
-        // with an unchecked stamp.
+        // On a node that has not reached any peer, the write would get no quorum, and would surface
+        // later with a stamp from an unchecked clock.
         let needs_others = || {
             self.view()
-                .bucket(wanted.key.bucket())
-                .is_some_and(|known| wanted.w.unwrap_or(known.numbers.now.w) > 1)
+                .bucket(request.key.bucket())
+                .is_some_and(|known| request.w.unwrap_or(known.numbers.now.w) > 1)
         };
-        if wanted.update.kind == Kind::Lww && needs_others() {
+        if request.update.kind == Kind::Lww && needs_others() {
             self.0.cluster.wait_for_stamps().await?;
         }
 
-        let rule = self.read_first(wanted).await?;
-        self.create_version(wanted, rule)
+        let rule = self.read_before_write(request).await?;
+        self.create_version(request, rule)
     }
 
-    /// The second half of [`Self::coordinate`].
+    /// Runs the second half of [`Self::coordinate`], which replicates the version and waits for a
+    /// quorum.
     pub(crate) async fn finish_write(
         &self,
-        wanted: WriteRequest,
+        request: WriteRequest,
         local: LocalWrite,
-    ) -> Result<Done, NodeError> {
-        self.start_replication(wanted, local)?
+    ) -> Result<CompletedWrite, NodeError> {
+        self.start_replication(request, local)?
             .ok_or(NodeError::Unknown)?
             .await
             .unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Creates the version and starts to replicate it. This node must hold what the write replaces.
-    /// `None` if the rule leaves the key as it is.
+    /// Returns `None` if the rule leaves the key as it is.
     pub(crate) fn start_write(
         &self,
-        wanted: WriteRequest,
-        rule: Rule<'_>,
+        request: WriteRequest,
+        rule: MintRule<'_>,
     ) -> Result<Option<PendingWrite>, NodeError> {
-        let local = self.create_version(&wanted, rule)?;
-        self.start_replication(wanted, local)
+        let local = self.create_version(&request, rule)?;
+        self.start_replication(request, local)
     }
 
     fn create_version(
         &self,
-        wanted: &WriteRequest,
-        rule: Rule<'_>,
+        request: &WriteRequest,
+        rule: MintRule<'_>,
     ) -> Result<LocalWrite, NodeError> {
         let view = self.view();
-        let floor = self.0.store.floor(wanted.key.partition());
-        let minted = self.mint(&view, &wanted.key, &wanted.update, rule)?;
+        let floor = self.0.store.floor(request.key.partition());
+        let minted = self.mint(&view, &request.key, &request.update, rule)?;
         Ok(LocalWrite {
             view,
             floor,
             minted,
-            is_fixed: matches!(rule, Rule::At(_)),
+            has_fixed_stamp: matches!(rule, MintRule::At(_)),
         })
     }
 
     fn start_replication(
         &self,
-        wanted: WriteRequest,
+        request: WriteRequest,
         local: LocalWrite,
     ) -> Result<Option<PendingWrite>, NodeError> {
         let LocalWrite {
             view,
             floor,
             minted: Minted { version, pending },
-            is_fixed,
+            has_fixed_stamp,
         } = local;
         let Some(version) = version else {
             return Ok(None);
         };
 
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         if version.is_repeat
             && let Some(done) = self
                 .0
-                .answered
-                .find((wanted.key.bucket(), wanted.update.op))
+                .recent_responses
+                .find((request.key.bucket(), request.update.op))
         {
-            let _receiver_is_here = tell.send(Ok(done));
+            let _cannot_fail = sender.send(Ok(done));
         } else {
-            let wins = (wanted.update.kind == Kind::Lww && !is_fixed)
-                .then_some((version.stamp, version.dot));
-            self.replicate(Run::begin(
+            let lww_version = if request.update.kind == Kind::Lww && !has_fixed_stamp {
+                Some((version.stamp, version.dot))
+            } else {
+                None
+            };
+            self.replicate(CoordinatedWrite::begin(
                 self,
                 view,
-                wanted,
-                (version, wins),
+                request,
+                (version, lww_version),
                 floor,
                 pending,
-                tell,
+                sender,
             )?);
         }
-        Ok(Some(told))
+        Ok(Some(receiver))
     }
 
     /// Fetches what the write replaces: the versions that the client has read, which this node may
     /// hold under another dot, or the cluster's current versions if the client sent no context. An
     /// `lww` write needs neither, because the stamp decides. It still reads if another owner may
     /// apply it too: see [`ReadFirst`]. A client's condition is always checked against a quorum.
-    async fn read_first(&self, wanted: &WriteRequest) -> Result<Rule<'static>, NodeError> {
-        let WriteRequest { key, update, .. } = wanted;
+    async fn read_before_write(
+        &self,
+        request: &WriteRequest,
+    ) -> Result<MintRule<'static>, NodeError> {
+        let WriteRequest { key, update, .. } = request;
         if update.kind == Kind::Lww && matches!(update.condition, Condition::OlderThan(_)) {
-            return Ok(Rule::Always);
+            return Ok(MintRule::Always);
         }
 
-        let (misses_seen, names_nothing) = match &update.basis {
+        let (lacks_seen_versions, has_no_context) = match &update.basis {
             Basis::Read(Some(seen)) => {
-                let here = self.0.store.newest(key)?;
-                (here.is_none_or(|here| !here.context.includes(seen)), false)
+                let local = self.0.store.newest(key)?;
+                (
+                    local.is_none_or(|local| !local.context.includes(seen)),
+                    false,
+                )
             }
             Basis::Read(None) | Basis::Current => (false, true),
         };
-        let is_needed = misses_seen || update.condition != Condition::None;
-        let is_wanted = match update.kind {
-            Kind::Siblings => names_nothing,
+
+        let is_required = lacks_seen_versions || update.condition != Condition::None;
+        let is_useful = match update.kind {
+            Kind::Siblings => has_no_context,
             Kind::Map => true,
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
-                update.keyed || wanted.is_forwarded
+                update.keyed || request.is_forwarded
             }
         };
-        if !is_needed && !is_wanted {
-            return Ok(Rule::Always);
+        if !is_required && !is_useful {
+            return Ok(MintRule::Always);
         }
 
         // With W >= R, a minority refuses the write at this read, before it has any effect.
@@ -178,12 +193,12 @@ impl Keys {
             .ok_or(NodeError::BucketGone)?
             .numbers
             .now;
-        let (is_needed, deadline) = if is_needed || update.kind == Kind::Siblings {
-            (is_needed, wanted.deadline)
+        let (is_required, deadline) = if is_required || update.kind == Kind::Siblings {
+            (is_required, request.deadline)
         } else if numbers.w >= numbers.r {
-            (true, wanted.deadline)
+            (true, request.deadline)
         } else if self.lacks_read_quorum(key) {
-            return Ok(Rule::Always);
+            return Ok(MintRule::Always);
         } else {
             (false, SteadyTime::now() + OPTIONAL_QUORUM_BUDGET)
         };
@@ -193,12 +208,13 @@ impl Keys {
             let read = ReadFirst {
                 began_ms: self.stamp_ms(&view, key.bucket()),
             };
-            let found = match Box::pin(self.read_object(key, Level::default(), deadline)).await {
+            let found = match Box::pin(self.read_object(key, ReadLevel::default(), deadline)).await
+            {
                 // A bucket may have W < R. Versions that this node lacks then stay as siblings of
                 // the new value.
-                Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(Rule::Always),
-                Err(NodeError::NotSettled) if !is_needed && update.kind != Kind::Siblings => {
-                    return Ok(Rule::Always);
+                Err(NodeError::TooFewOwners { .. }) if !is_required => return Ok(MintRule::Always),
+                Err(NodeError::NotSettled) if !is_required && update.kind != Kind::Siblings => {
+                    return Ok(MintRule::Always);
                 }
                 found => found?,
             };
@@ -212,16 +228,18 @@ impl Keys {
                 Err(StoreError::BelowFloor) => continue,
                 merged => drop(merged?),
             }
+
             let is_weak = numbers.r + numbers.w <= numbers.n;
             return Ok(read
                 .stamp(update.kind, is_weak, found.as_deref())
-                .map_or(Rule::Always, Rule::At));
+                .map_or(MintRule::Always, MintRule::At));
         }
     }
 }
 
-/// What a write needs from its batch.
-pub(super) enum Step {
+/// An action that a write needs from its batch.
+pub(super) enum WriteStep {
+    /// Send the object to these owners.
     Send {
         to: Owners,
         merge: Merge,
@@ -233,22 +251,23 @@ pub(super) enum Step {
     Sync {
         pending: Option<Pending>,
         round: u32,
-        /// How many extra log entries the write has made for new sinks.
-        nth: u32,
+        /// The number of extra log entries that the write has made for new sinks. It identifies the
+        /// newest sync.
+        sync_number: u32,
     },
     /// An owner has a newer view. Wait until this node's view reaches that index.
-    Reach { view: u64, until: SteadyTime },
+    WaitForView { view: u64, deadline: SteadyTime },
 }
 
-/// What a batch reports to a write.
+/// An event that a batch reports to a write.
 #[derive(Clone, Copy)]
-pub(super) enum Event {
+pub(super) enum WriteEvent {
     Journal {
         round: u32,
-        nth: u32,
+        sync_number: u32,
         is_durable: bool,
     },
-    /// An owner's answer to what was sent in this epoch and round.
+    /// An owner's response to the message that was sent in this epoch and round.
     Owner {
         from: NodeId,
         epoch: u64,
@@ -261,115 +280,117 @@ pub(super) enum Event {
 }
 
 /// One write in progress.
-pub struct Run {
-    wanted: WriteRequest,
+pub struct CoordinatedWrite {
+    request: WriteRequest,
     core: Write,
     /// The view whose quorum rules apply. Requests carry its epoch.
     view: Arc<View>,
     /// The new version. Every message includes it.
     version: Version,
-    /// The first version's object as the journal got it, until it is sent.
+    /// The first version's object with the encoding that the journal got, so that the first message
+    /// need not encode it again.
     sealed: Option<(Arc<Object>, Sealed)>,
-    /// The partition's floor from before the outgoing object was read.
+    /// The partition's purge floor from before the outgoing object was read.
     floor: u64,
     /// The highest view index of an owner that refused the write as stale.
-    ahead: u64,
-    /// The [`Step::Sync`] of the newest version, until the batch takes it.
-    sync: Option<Step>,
-    /// See [`Step::Sync`].
-    syncs: u32,
+    newest_view: u64,
+    /// The [`WriteStep::Sync`] of the newest version, until the batch takes it.
+    sync: Option<WriteStep>,
+    /// The `sync_number` of the newest [`WriteStep::Sync`].
+    last_sync_number: u32,
     /// An owner that must be sent this node's current object again.
-    again: Option<NodeId>,
+    resend_to: Option<NodeId>,
     /// How often the process had paused before the write began.
-    pauses: u64,
-    tell: Option<oneshot::Sender<Result<Done, NodeError>>>,
+    pauses_at_start: u64,
+    /// The channel to the client's task. `None` once the response has been sent.
+    sender: Option<oneshot::Sender<Result<CompletedWrite, NodeError>>>,
 }
 
-impl Run {
+impl CoordinatedWrite {
     fn begin(
         kv: &Keys,
         view: Arc<View>,
-        wanted: WriteRequest,
-        (version, wins): (Version, Option<(Stamp, Dot)>),
+        request: WriteRequest,
+        (version, lww_version): (Version, Option<(Stamp, Dot)>),
         floor: u64,
         mut pending: Option<Pending>,
-        tell: oneshot::Sender<Result<Done, NodeError>>,
+        sender: oneshot::Sender<Result<CompletedWrite, NodeError>>,
     ) -> Result<Box<Self>, NodeError> {
-        // A repeat stores at most a log entry.
-        let sealed = pending
-            .as_mut()
-            .filter(|_| !version.is_repeat)
-            .and_then(Pending::take_sealed);
+        // A repeat stores at most a log entry, so the journal has no encoding of its object.
+        let sealed = match &mut pending {
+            Some(pending) if !version.is_repeat => pending.take_sealed(),
+            Some(_) | None => None,
+        };
         let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
-        let rules = write_rules(&view, &wanted.key, wanted.w).ok_or(NodeError::BucketGone)?;
+
+        let rules = write_rules(&view, &request.key, request.w).ok_or(NodeError::BucketGone)?;
         let me = kv.me();
-        let deadline = wanted.deadline;
+        let deadline = request.deadline;
         let core = Write::new(
             me,
             rules,
             Arc::clone(&version.object),
-            wins,
+            lww_version,
             SteadyTime::now().as_millis(),
             deadline.as_millis(),
         );
-        let sync = Some(Step::Sync {
+
+        let sync = Some(WriteStep::Sync {
             pending,
             round: core.round(),
-            nth: 0,
+            sync_number: 0,
         });
-        let ahead = 0;
-        let again = None;
-        let pauses = pulse::standstills();
-        let tell = Some(tell);
+        let pauses_at_start = pulse::standstills();
         Ok(Box::new(Self {
-            wanted,
+            request,
             core,
             view,
             version,
             sealed,
             floor,
-            ahead,
+            newest_view: 0,
             sync,
-            syncs: 0,
-            again,
-            pauses,
-            tell,
+            last_sync_number: 0,
+            resend_to: None,
+            pauses_at_start,
+            sender: Some(sender),
         }))
     }
 
-    pub(super) fn is_answered(&self) -> bool {
-        self.tell.is_none()
+    pub(super) fn has_responded(&self) -> bool {
+        self.sender.is_none()
     }
 
-    /// When it needs [`Event::Timer`]; `None` once it has ended.
-    pub(super) fn wakes_at(&self) -> Option<SteadyTime> {
+    /// Returns when the write needs a [`WriteEvent::Timer`], or `None` once it has ended.
+    pub(super) fn next_timeout(&self) -> Option<SteadyTime> {
         self.core.poll_timeout().map(SteadyTime::from_millis)
     }
 
-    /// Takes one event. [`Run::perform`] must follow before the next one.
-    pub(super) fn handle(&mut self, kv: &Keys, event: Event, now: SteadyTime) {
+    /// Handles one event. The caller must call [`Self::perform`] before the next one.
+    pub(super) fn handle(&mut self, kv: &Keys, event: WriteEvent, now: SteadyTime) {
         let (from, input) = match event {
             _ if self.core.is_done() => return,
-            Event::Timer if self.wakes_at() > Some(now) => return,
-            Event::Timer => return self.core.handle_timeout(now.as_millis()),
-            // The journal answers in order, so only its last answer covers the newest entry.
-            Event::Journal {
+            WriteEvent::Timer if self.next_timeout() > Some(now) => return,
+            WriteEvent::Timer => return self.core.handle_timeout(now.as_millis()),
+            // The journal syncs in order, so only its last result covers the newest log entry.
+            WriteEvent::Journal {
                 is_durable: true,
-                nth,
+                sync_number,
                 ..
-            } if nth != self.syncs => return,
-            Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => {
-                (kv.me(), write::Input::Refused)
-            }
-            Event::Journal {
+            } if sync_number != self.last_sync_number => return,
+            WriteEvent::Journal {
+                sync_number: 1.., ..
+            } if !self.is_durable_locally(kv) => (kv.me(), write::Input::Refused),
+            WriteEvent::Journal {
                 round,
                 is_durable: true,
                 ..
             } => (kv.me(), write::Input::Held { round, top: None }),
-            Event::Journal { .. } => (kv.me(), write::Input::Refused),
-            // The owner was asked again in the new epoch, and that answer counts.
-            Event::Owner { epoch, .. } if epoch != self.epoch() => return,
-            Event::Owner {
+            WriteEvent::Journal { .. } => (kv.me(), write::Input::Refused),
+            // The write was sent to the owner again in the new epoch, and only that response
+            // counts.
+            WriteEvent::Owner { epoch, .. } if epoch != self.epoch() => return,
+            WriteEvent::Owner {
                 from,
                 round,
                 view,
@@ -379,86 +400,94 @@ impl Run {
                 Merged::Held(top) => (from, write::Input::Held { round, top }),
                 Merged::Refused => (from, write::Input::Refused),
                 Merged::Stale => {
-                    self.ahead = self.ahead.max(view);
+                    self.newest_view = self.newest_view.max(view);
                     (from, write::Input::Stale)
                 }
                 Merged::BelowFloor(floor) => {
-                    kv.0.store.raise_floor(self.wanted.key.partition(), floor);
-                    self.again = Some(from);
+                    kv.0.store.raise_floor(self.request.key.partition(), floor);
+                    self.resend_to = Some(from);
                     return;
                 }
             },
         };
+
         self.core.handle(from, input, now.as_millis());
     }
 
-    fn is_durable_here(&self, kv: &Keys) -> bool {
+    fn is_durable_locally(&self, kv: &Keys) -> bool {
         kv.0.store
-            .read(&self.wanted.key)
+            .read(&self.request.key)
             .ok()
             .flatten()
             .is_some_and(|object| object.context.covers(self.version.dot))
     }
 
     fn epoch(&self) -> u64 {
-        self.view.assignment(self.wanted.key.partition()).epoch
+        self.view.assignment(self.request.key.partition()).epoch
     }
 
-    /// Performs the core's effects, and passes on those that wait for something.
-    pub(super) fn perform(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
-        self.perform_effects(kv, out);
-        // This comes after the effects, because reading again moves the floor, which must match
-        // each object sent.
-        if let Some(to) = self.again.take() {
-            match self.read_again(kv) {
-                Some(object) => out(self.send(Owners::from([to]), &object, self.core.round())),
+    /// Performs the core's effects, and passes those that must wait for something to `emit`.
+    pub(super) fn perform(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
+        self.perform_effects(kv, emit);
+
+        // The resend follows the effects, because reloading the object moves the floor, which must
+        // match each object that is sent.
+        if let Some(to) = self.resend_to.take() {
+            match self.reload_object(kv) {
+                Some(object) => {
+                    emit(self.send_step(Owners::from([to]), &object, self.core.round()))
+                }
                 None => self
                     .core
                     .handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
             }
-            self.perform_effects(kv, out);
+            self.perform_effects(kv, emit);
         }
-        self.sync.take().into_iter().for_each(out);
+
+        if let Some(sync) = self.sync.take() {
+            emit(sync);
+        }
     }
 
-    fn perform_effects(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
+    fn perform_effects(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         let mut next = self.core.poll_effect();
         while let Some(effect) = next {
             match effect {
                 write::Effect::Send { to, object, round } => {
-                    // The object is encoded once for all its owners.
+                    // Collect all owners that get this object, so that it is encoded only once.
                     let mut owners = Owners::from([to]);
                     next = self.core.poll_effect();
                     while let Some(write::Effect::Send {
-                        to, object: same, ..
+                        to,
+                        object: next_object,
+                        ..
                     }) = &next
-                        && Arc::ptr_eq(same, &object)
+                        && Arc::ptr_eq(next_object, &object)
                     {
                         owners.push(*to);
                         next = self.core.poll_effect();
                     }
-                    out(self.send(owners, &object, round));
+                    emit(self.send_step(owners, &object, round));
                     continue;
                 }
                 write::Effect::Hint { to } => {
-                    self.version
-                        .entry
-                        .iter()
-                        .for_each(|entry| kv.0.cluster.missed(to, &entry.key));
-                    kv.0.cluster.missed(to, &self.wanted.key);
+                    if let Some(entry) = &self.version.entry {
+                        kv.0.cluster.missed(to, &entry.key);
+                    }
+                    kv.0.cluster.missed(to, &self.request.key);
                 }
                 write::Effect::Remint { above } => self.remint(kv, above),
-                write::Effect::Refresh => out(Step::Reach {
-                    view: self.ahead,
-                    until: self.wanted.deadline,
+                write::Effect::Refresh => emit(WriteStep::WaitForView {
+                    view: self.newest_view,
+                    deadline: self.request.deadline,
                 }),
-                write::Effect::Answer(answer) => self.answer(kv, answer),
+                write::Effect::Answer(answer) => self.respond(kv, answer),
             }
             next = self.core.poll_effect();
         }
     }
 
-    fn send(&mut self, to: Owners, object: &Arc<Object>, round: u32) -> Step {
+    fn send_step(&mut self, to: Owners, object: &Arc<Object>, round: u32) -> WriteStep {
         let epoch = self.epoch();
         let floor = self.floor;
         let merge = |key, object| Merge {
@@ -467,75 +496,81 @@ impl Run {
             epoch,
             floor,
         };
+
         let entry = self
             .version
             .entry
             .as_ref()
-            .map(|it| Box::new(merge(&it.key, Sealed::of(&it.key, &it.object))));
+            .map(|entry| Box::new(merge(&entry.key, Sealed::of(&entry.key, &entry.object))));
+
         let sealed = match self.sealed.take() {
-            Some((of, sealed)) if Arc::ptr_eq(&of, object) => sealed,
-            Some(_) | None => Sealed::of(&self.wanted.key, object),
+            Some((encoded, sealed)) if Arc::ptr_eq(&encoded, object) => sealed,
+            Some(_) | None => Sealed::of(&self.request.key, object),
         };
-        Step::Send {
+        WriteStep::Send {
             to,
-            merge: merge(&self.wanted.key, sealed),
+            merge: merge(&self.request.key, sealed),
             entry,
             round,
         }
     }
 
-    fn answer(&mut self, kv: &Keys, answer: write::Answer) {
+    fn respond(&mut self, kv: &Keys, answer: write::Answer) {
         let result = match answer {
             write::Answer::Ok { acked_by } => {
-                let update = &self.wanted.update;
+                let update = &self.request.update;
                 let context = self.version.context.clone();
-                let done = Done {
+                let done = CompletedWrite {
                     context,
                     stamp: self.version.stamp,
                     acked_by,
                 };
-                if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
-                    kv.0.answered
-                        .keep((self.wanted.key.bucket(), update.op), done.clone());
+                if update.keyed && update.kind == Kind::Lww && self.sender.is_some() {
+                    kv.0.recent_responses
+                        .insert((self.request.key.bucket(), update.op), done.clone());
                 }
                 Ok(done)
             }
             write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
         };
-        if let Some(tell) = self.tell.take() {
-            let _client_gone = tell.send(result);
+
+        if let Some(sender) = self.sender.take() {
+            let _client_gone = sender.send(result);
         }
     }
 
-    /// Reads the current object, which contains this write or a later one, and notes the floor from
-    /// before the read. `None` if this node's journal has refused the write.
-    fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
+    /// Reads the current object, which contains this write or a later one, and records the floor
+    /// from before the read. Returns `None` if this node's journal has refused the write.
+    fn reload_object(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
-        let key = &self.wanted.key;
+        let key = &self.request.key;
         self.floor = store.floor(key.partition());
         let newest = store.newest(key).ok().flatten();
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Creates the version again, above a higher stamp that another owner holds. That stamp may
-    /// belong to a write that ended before this one began. Gives up if the client has stopped
-    /// waiting, because it may have written again since, and if the write has a condition on its
-    /// stamp.
+    /// Creates the version again, above a higher stamp that another owner holds, because that stamp
+    /// may belong to a write that ended before this one began. Gives up if the client may have
+    /// stopped waiting, because it may have written again since. Also gives up if the write has a
+    /// condition.
     fn remint(&mut self, kv: &Keys, above: Stamp) {
-        let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
-            || pulse::standstills() != self.pauses
-            || SteadyTime::now() >= self.wanted.deadline
-            || self.wanted.update.condition != Condition::None;
-        // A former owner may have given the key up already. A new copy would stay, and block the
+        let gives_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+            || pulse::standstills() != self.pauses_at_start
+            || SteadyTime::now() >= self.request.deadline
+            || self.request.update.condition != Condition::None;
+
+        // A former owner may have deleted the key already. A new copy would stay, and block the
         // purge of its tombstone.
-        let owns = kv.owns(&self.wanted.key);
-        let WriteRequest { key, update, .. } = &self.wanted;
+        let owns = kv.owns(&self.request.key);
+
+        let WriteRequest { key, update, .. } = &self.request;
         let floor = kv.0.store.floor(key.partition());
-        let rule = Rule::Above {
+        let rule = MintRule::Above {
             stamp: above,
             repeats: self.version.is_repeat.then_some(self.version.dot),
         };
-        if !given_up
+
+        if !gives_up
             && owns
             && let Ok(Minted {
                 version: Some(version),
@@ -548,10 +583,10 @@ impl Run {
                 SteadyTime::now().as_millis(),
             );
             (self.version, self.floor) = (version, floor);
-            self.sync = Some(Step::Sync {
+            self.sync = Some(WriteStep::Sync {
                 pending,
                 round: self.core.round(),
-                nth: self.syncs,
+                sync_number: self.last_sync_number,
             });
         } else {
             self.core.handle(
@@ -562,27 +597,29 @@ impl Run {
         }
     }
 
-    /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so
-    /// its entry must name that sink.
-    fn fit_entry(&mut self, kv: &Keys) {
-        let WriteRequest { key, update, .. } = &self.wanted;
+    /// Adapts the log entry to the sinks of the current view, which may have changed with the
+    /// epoch. The initial copy for a new sink may miss this write, so the entry must name that
+    /// sink.
+    fn update_log_entry(&mut self, kv: &Keys) {
+        let WriteRequest { key, update, .. } = &self.request;
         let to = self.view.log_of(key.bucket());
-        if self.is_answered() || to == self.version.entry.as_ref().map(|entry| entry.to) {
+        if self.has_responded() || to == self.version.entry.as_ref().map(|entry| entry.to) {
             return;
         }
+
         self.version.entry = None;
         let Some(to) = to else { return };
         self.core.await_own_journal();
-        self.syncs += 1;
+        self.last_sync_number += 1;
         match kv.log_again(to, key, update, &mut self.version) {
             Ok(pending) => {
-                self.sync = Some(Step::Sync {
+                self.sync = Some(WriteStep::Sync {
                     pending,
                     round: self.core.round(),
-                    nth: self.syncs,
+                    sync_number: self.last_sync_number,
                 })
             }
-            Err(_) => self.answer(
+            Err(_) => self.respond(
                 kv,
                 write::Answer::Unknown {
                     acked_by: Vec::new(),
@@ -591,18 +628,19 @@ impl Run {
         }
     }
 
-    /// Restarts under the rules of a newer epoch. No effect may be pending: it would be sent with
-    /// the new epoch and floor.
+    /// Restarts the write under the rules of a newer epoch, if `view` has one. No effect may be
+    /// pending, because it would be sent with the new epoch and floor.
     pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
-            && view.assignment(self.wanted.key.partition()).epoch != self.epoch()
-            && let Some(rules) = write_rules(view, &self.wanted.key, self.wanted.w)
+            && view.assignment(self.request.key.partition()).epoch != self.epoch()
+            && let Some(rules) = write_rules(view, &self.request.key, self.request.w)
         {
             self.view = Arc::clone(view);
-            self.fit_entry(kv);
+            self.update_log_entry(kv);
+
             // New owners do not know the earlier floor, so they get an object read in their epoch.
             // A write that this node's journal refused is not sent again.
-            if let Some(object) = self.read_again(kv) {
+            if let Some(object) = self.reload_object(kv) {
                 self.core
                     .restart(rules, object, SteadyTime::now().as_millis());
             }

@@ -22,56 +22,59 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// Bytes of rows in one answer to another node: a quarter of a frame, so that it blocks a lane only
-/// briefly. A larger row is sent alone.
+/// The bytes of rows in one response to another node. They are a quarter of a frame, so that the
+/// response blocks a lane only briefly. A larger row is sent alone.
 const ROWS_BYTES: usize = 512 * 1024;
-/// Budget for values that are read ahead. A value larger than its share is read again when its turn
-/// comes.
-const AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The least that a further fetch takes from a partition that holds whole prefixes.
+/// The budget for values that are read ahead. A value that is larger than its share is read again
+/// when the scan reaches it.
+const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
+/// The fewest keys that a further fetch takes from a partition that holds whole prefixes.
 const PREFIX_CHUNK_MIN: usize = 32;
 
-/// What to scan.
+/// Describes what a [`LocalScan`] reads.
 #[derive(Debug, Clone)]
-pub struct Part {
+pub struct ScanSpec {
     pub bucket: BucketId,
     pub kind: Kind,
     pub partitions: Partitions,
     pub range: Range,
     pub depth: Depth,
-    /// The id of a snapshot to scan in place of the present data. Only forwards.
+    /// The id of a snapshot to scan in place of the present data. A snapshot can only be scanned
+    /// forwards.
     pub snapshot: Option<u64>,
 }
 
-pub struct Gathered {
+pub struct ScanBatch {
     pub entries: Vec<Entry>,
+    /// Whether more entries follow.
     pub more: bool,
 }
 
 /// Scans this node's part of a list.
-pub struct Here {
+pub struct LocalScan {
     kv: Keys,
-    part: Part,
-    /// Held only during [`Self::gather`], so that a stalled reader cannot keep a released snapshot
-    /// on disk.
+    spec: ScanSpec,
+    /// The snapshot's data. It is held only during [`Self::next_batch`], so that a stalled reader
+    /// cannot keep a released snapshot on disk.
     frozen: Option<Arc<LocalSnapshot>>,
-    /// Keys fetched from a partition at a time.
+    /// The number of keys that are fetched from a partition at a time.
     chunk: usize,
-    sources: Vec<Source>,
+    sources: Vec<PartitionCursor>,
     heap: BinaryHeap<Head>,
-    opened: bool,
-    /// An entry that did not fit into the last answer.
-    held: Option<Entry>,
-    /// Partitions that cannot be read, and why the first of them cannot.
-    pub lost: Partitions,
-    pub why: Option<NodeError>,
+    is_open: bool,
+    /// An entry that did not fit into the last batch.
+    leftover: Option<Entry>,
+    /// The partitions that cannot be read.
+    pub unreadable: Partitions,
+    /// The error of the first partition that could not be read.
+    pub error: Option<NodeError>,
 }
 
 /// The next key of a partition. The greatest `Head` is the next key of the whole scan.
 #[derive(PartialEq, Eq)]
 struct Head {
     key: IndexKey,
-    at: usize,
+    source_index: usize,
     way: Way,
 }
 
@@ -90,18 +93,18 @@ impl PartialOrd for Head {
     }
 }
 
-struct Source {
+struct PartitionCursor {
     partition: PartitionId,
-    /// The flag is true if the entry already has the requested depth.
+    /// The fetched entries. The flag is true if an entry already has the requested depth.
     ready: VecDeque<(Entry, bool)>,
     after: Vec<u8>,
     more: bool,
 }
 
-impl Here {
-    pub fn new(kv: &Keys, part: Part) -> Self {
-        let after = &part.range.after;
-        let source = |partition| Source {
+impl LocalScan {
+    pub fn new(kv: &Keys, spec: ScanSpec) -> Self {
+        let after = &spec.range.after;
+        let source = |partition| PartitionCursor {
             partition,
             ready: VecDeque::new(),
             after: after.clone(),
@@ -110,93 +113,99 @@ impl Here {
         Self {
             kv: kv.clone(),
             chunk: 0,
-            sources: part.partitions.iter().map(source).collect(),
-            heap: BinaryHeap::with_capacity(part.partitions.len()),
-            part,
+            sources: spec.partitions.iter().map(source).collect(),
+            heap: BinaryHeap::with_capacity(spec.partitions.len()),
+            spec,
             frozen: None,
-            opened: false,
-            held: None,
-            lost: Partitions::default(),
-            why: None,
+            is_open: false,
+            leftover: None,
+            unreadable: Partitions::default(),
+            error: None,
         }
     }
 
-    /// Returns up to `limit` entries that fit into one answer. Blocks, and the first call waits
-    /// until the index has every acknowledged write. The caller must discard the result if `lost`
-    /// is not empty.
-    pub fn gather(&mut self, limit: usize) -> Gathered {
-        // Twice the even share, so that few partitions need a second fetch.
-        self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
+    /// Returns up to `limit` entries that fit into one response. It blocks, and the first call
+    /// waits until the index has every acknowledged write. The caller must discard the result if
+    /// `unreadable` is not empty.
+    pub fn next_batch(&mut self, limit: usize) -> ScanBatch {
+        // Fetch twice the even share, so that few partitions need a second fetch.
+        self.chunk = (limit * 2 / self.spec.partitions.len().max(1)).min(limit) + 2;
+
         self.frozen = self
-            .part
+            .spec
             .snapshot
             .and_then(|id| self.kv.0.snapshots.get(id));
-        if self.part.snapshot.is_some() && self.frozen.is_none() {
-            (self.lost, self.why) = (self.part.partitions, self.kv.0.disk.check_space().err());
+        if self.spec.snapshot.is_some() && self.frozen.is_none() {
+            self.unreadable = self.spec.partitions;
+            self.error = self.kv.0.disk.check_space().err();
         } else {
             self.open();
         }
 
-        if PartitionBy::of(self.part.bucket) == PartitionBy::Prefix {
+        if PartitionBy::of(self.spec.bucket) == PartitionBy::Prefix {
             self.chunk = self.chunk.max(PREFIX_CHUNK_MIN);
         }
 
         let mut entries = Vec::new();
         let mut weight = 0;
-        while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
-            let Some(entry) = self.held.take().or_else(|| self.next()) else {
+        while self.unreadable.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
+            let Some(entry) = self.leftover.take().or_else(|| self.next()) else {
                 break;
             };
             weight += entry.weight();
             if weight > ROWS_BYTES && !entries.is_empty() {
-                self.held = Some(entry);
+                self.leftover = Some(entry);
                 break;
             }
             entries.push(entry);
         }
+
         self.frozen = None;
-        Gathered {
+        ScanBatch {
             entries,
-            more: self.held.is_some() || !self.heap.is_empty(),
+            more: self.leftover.is_some() || !self.heap.is_empty(),
         }
     }
 
     pub fn partitions(&self) -> Partitions {
-        self.part.partitions
+        self.spec.partitions
     }
 
     fn open(&mut self) {
-        if self.opened {
+        if self.is_open {
             return;
         }
-        self.opened = true;
+        self.is_open = true;
         if self.frozen.is_none()
-            && let Err(why) = self.kv.wait_for_whole_index()
+            && let Err(error) = self.kv.wait_for_whole_index()
         {
-            (self.lost, self.why) = (self.part.partitions, Some(why));
+            self.unreadable = self.spec.partitions;
+            self.error = Some(error);
             return;
         }
-        for at in 0..self.sources.len() {
-            self.advance(at);
+
+        for source_index in 0..self.sources.len() {
+            self.advance(source_index);
         }
     }
 
-    /// `None` at the end, and also if an entry cannot be read.
+    /// Returns the next entry, or `None` at the end and if an entry cannot be read.
     fn next(&mut self) -> Option<Entry> {
         loop {
-            let Head { at, .. } = self.heap.pop()?;
-            let (brief, is_complete) = self.sources.get_mut(at)?.ready.pop_front()?;
-            self.advance(at);
+            let Head { source_index, .. } = self.heap.pop()?;
+            let (brief, is_complete) = self.sources.get_mut(source_index)?.ready.pop_front()?;
+            self.advance(source_index);
             if is_complete {
                 return Some(brief);
             }
+
             match self.read(&brief.key) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.key, object)),
                 // The key is gone because the partition has moved. The caller detects that
                 // afterwards.
                 Ok(None) => {}
-                Err(why) => {
-                    self.lose(at, why);
+                Err(error) => {
+                    self.mark_unreadable(source_index, error);
                     return None;
                 }
             }
@@ -225,39 +234,41 @@ impl Here {
     }
 
     /// Puts the partition's next key into the heap, fetching more where needed.
-    fn advance(&mut self, at: usize) {
-        let Some(source) = self.sources.get_mut(at) else {
+    fn advance(&mut self, source_index: usize) {
+        let Some(source) = self.sources.get_mut(source_index) else {
             return;
         };
         if source.ready.is_empty()
             && source.more
-            && let Err(why) = source.fetch(&self.kv, &self.part, self.frozen.as_deref(), self.chunk)
+            && let Err(error) =
+                source.fetch(&self.kv, &self.spec, self.frozen.as_deref(), self.chunk)
         {
-            return self.lose(at, why);
+            return self.mark_unreadable(source_index, error);
         }
+
         if let Some((first, _)) = source.ready.front() {
             self.heap.push(Head {
                 key: first.key.clone(),
-                at,
-                way: self.part.range.way,
+                source_index,
+                way: self.spec.range.way,
             });
         }
     }
 
-    fn lose(&mut self, at: usize, why: StoreError) {
-        if let Some(source) = self.sources.get(at) {
-            tracing::debug!(partition = %source.partition, %why, "a partition cannot be listed here");
-            self.lost.insert(source.partition);
-            self.why.get_or_insert(why.into());
+    fn mark_unreadable(&mut self, source_index: usize, error: StoreError) {
+        if let Some(source) = self.sources.get(source_index) {
+            tracing::debug!(partition = %source.partition, why = %error, "a partition cannot be listed here");
+            self.unreadable.insert(source.partition);
+            self.error.get_or_insert(error.into());
         }
     }
 }
 
-impl Source {
+impl PartitionCursor {
     fn fetch(
         &mut self,
         kv: &Keys,
-        part: &Part,
+        spec: &ScanSpec,
         frozen: Option<&LocalSnapshot>,
         chunk: usize,
     ) -> Result<(), StoreError> {
@@ -268,13 +279,13 @@ impl Source {
             more,
         } = self;
         *more = false;
-        if part.partitions.len() == 1 {
+        if spec.partitions.len() == 1 {
             ready.reserve(chunk);
         }
 
         let last = after.clone();
-        let prefix = part.range.prefix.as_slice();
-        let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);
+        let prefix = spec.range.prefix.as_slice();
+        let share = READ_AHEAD_BYTES / (chunk * spec.partitions.len()).max(1);
         let mut visit = |index_key: &IndexKey, object: Object| {
             let key = index_key.user_key();
             if !key.starts_with(prefix) {
@@ -284,24 +295,23 @@ impl Source {
                 *more = true;
                 return ControlFlow::Break(());
             }
+
             key.clone_into(after);
-            ready.push_back(
-                if part.depth == Depth::Whole && object.approx_size() <= share {
-                    (Entry::whole(index_key.clone(), object), true)
-                } else {
-                    (
-                        Entry::brief(index_key.clone(), object, part.kind),
-                        part.depth == Depth::Brief,
-                    )
-                },
-            );
+            let entry = if spec.depth == Depth::Whole && object.approx_size() <= share {
+                (Entry::whole(index_key.clone(), object), true)
+            } else {
+                let brief = Entry::brief(index_key.clone(), object, spec.kind);
+                (brief, spec.depth == Depth::Brief)
+            };
+            ready.push_back(entry);
             ControlFlow::Continue(())
         };
+
         let store = &kv.0.store;
-        match part.range.way {
+        match spec.range.way {
             Way::Back => {
                 let end = end_of(prefix).filter(|end| *end < last).unwrap_or(last);
-                store.scan_back(*partition, part.bucket, prefix..&end, &mut visit)
+                store.scan_back(*partition, spec.bucket, prefix..&end, &mut visit)
             }
             Way::Forward => {
                 let from = if last.as_slice() < prefix {
@@ -312,7 +322,7 @@ impl Source {
                 store.scan_at(
                     frozen.map(|frozen| &frozen.scan),
                     *partition,
-                    part.bucket,
+                    spec.bucket,
                     from,
                     &mut visit,
                 )
@@ -330,7 +340,7 @@ pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
 }
 
 impl Keys {
-    /// Answers another node's request for rows.
+    /// Handles another node's request for rows. `version` is the layout version of that node.
     pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
         let RowsRequest {
             partitions, bucket, ..
@@ -368,7 +378,7 @@ impl Keys {
             limit,
             depth,
         } = request;
-        // The requester truncates longer ones. The limit matters because every partition gets a
+        // The requester truncates longer bounds. The limit matters because every partition gets a
         // copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
@@ -376,15 +386,16 @@ impl Keys {
         let Some(known) = view.bucket(bucket) else {
             return Response::Refused(Why::NotYet);
         };
+
         let me = self.me();
-        let foreign = |partition: &PartitionId| {
+        let is_foreign = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
                 .reads(known.numbers)
                 .owners
                 .contains(&me)
         };
-        let without: Partitions = partitions.iter().filter(foreign).collect();
+        let without: Partitions = partitions.iter().filter(is_foreign).collect();
         if !without.is_empty() {
             return Response::Rows {
                 rows: Vec::new(),
@@ -392,15 +403,17 @@ impl Keys {
                 without,
             };
         }
-        let Ok(turn) = self.0.permits.rows_turn().await else {
+
+        let Ok(permit) = self.0.permits.rows_turn().await else {
             return Response::Refused(Why::NotYet);
         };
+
         let range = Range {
             prefix: prefix.0.into(),
             after: after.0.into(),
             way,
         };
-        let part = Part {
+        let spec = ScanSpec {
             bucket,
             kind: known.kind,
             partitions,
@@ -411,12 +424,13 @@ impl Keys {
         let limit = usize::try_from(limit)
             .unwrap_or(usize::MAX)
             .clamp(1, ROWS_MAX);
-        let mut here = Here::new(self, part);
+        let mut local_scan = LocalScan::new(self, spec);
+
         let scan = worker::block("scanning rows", move || {
             // The closure holds the permit, because the scan continues if the requester gives up.
-            let _turn = turn;
-            let Gathered { entries, more } = here.gather(limit);
-            if here.lost.is_empty() {
+            let _permit = permit;
+            let ScanBatch { entries, more } = local_scan.next_batch(limit);
+            if local_scan.unreadable.is_empty() {
                 let rows = entries.iter().map(|entry| Row::of(entry, depth)).collect();
                 return Ok(Response::Rows {
                     rows,
@@ -424,10 +438,11 @@ impl Keys {
                     without: Partitions::default(),
                 });
             }
+
             Ok(Response::Rows {
                 rows: Vec::new(),
                 more: false,
-                without: here.lost,
+                without: local_scan.unreadable,
             })
         });
         into_peer_response(scan.await)

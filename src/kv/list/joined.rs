@@ -17,37 +17,40 @@ use crate::snapshot::Snapshot;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 
+/// A walk over a bucket and, if it has strong fields, over their bucket too.
 pub struct Joined {
     main: Side,
+    /// The walk over the strong fields, and their names.
     strong: Option<Box<(Side, BTreeSet<String>)>>,
     way: Way,
-    order: Order,
+    order: WalkOrder,
 }
 
-/// Rows that an unordered walk still takes in key order. A small bucket then needs one round
-/// instead of 256.
+/// The number of rows that an unordered walk still takes in key order. A small bucket then needs
+/// one round instead of 256.
 const ORDERED_ROWS: usize = 4000;
 
-enum Order {
+enum WalkOrder {
     Keys,
-    /// Key order for this many more rows.
+    /// The walk keeps key order for this many more rows.
     KeysFor(usize),
     /// The current partition, and the key after which each partition starts.
     Partition(PartitionId, Vec<u8>),
 }
 
+/// One of the two joined walks, with one entry of lookahead.
 struct Side {
     walk: Walk,
     next: Ready,
 }
 
 impl Side {
-    /// False if it must be filled first.
+    /// Loads the next entry. Returns `false` if the walk must be filled first.
     fn peek(&mut self) -> bool {
-        if matches!(self.next, Ready::Wanting) {
+        if matches!(self.next, Ready::NeedsFill) {
             self.next = self.walk.ready();
         }
-        !matches!(self.next, Ready::Wanting)
+        !matches!(self.next, Ready::NeedsFill)
     }
 
     fn key(&self) -> Option<&[u8]> {
@@ -58,9 +61,13 @@ impl Side {
         }
     }
 
+    /// Takes the next entry if it has this key.
     fn take(&mut self, key: &[u8]) -> Option<Box<Entry>> {
-        self.key().filter(|own| *own == key)?;
-        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::Wanting) {
+        if self.key() != Some(key) {
+            return None;
+        }
+
+        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::NeedsFill) {
             Some(entry)
         } else {
             None
@@ -75,9 +82,9 @@ impl Joined {
         range: Range,
         depth: Depth,
         limit: usize,
-        turn: Arc<Permit>,
+        permit: Arc<Permit>,
     ) -> Self {
-        Self::at(kv, None, bucket, range, depth, limit, turn)
+        Self::at(kv, None, bucket, range, depth, limit, permit)
     }
 
     /// Reads this snapshot, if one is given, in place of the present data.
@@ -88,13 +95,14 @@ impl Joined {
         range: Range,
         depth: Depth,
         limit: usize,
-        turn: Arc<Permit>,
+        permit: Arc<Permit>,
     ) -> Self {
         let side = |bucket, depth| Side {
-            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn))
+            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&permit))
                 .at(snapshot),
-            next: Ready::Wanting,
+            next: Ready::NeedsFill,
         };
+
         let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
         let strong = view.state.strong_fields(bucket);
         let strong =
@@ -103,50 +111,52 @@ impl Joined {
             main: side(bucket, depth),
             strong,
             way: range.way,
-            order: Order::Keys,
+            order: WalkOrder::Keys,
         }
     }
 
-    /// Walks a large bucket one partition at a time. In key order, each step seeks in all 256 for a
-    /// few rows each. A record and its strong fields lie in different partitions, so such buckets
-    /// stay in key order.
+    /// Walks a large bucket one partition at a time, because in key order each step seeks in all
+    /// 256 partitions for a few rows each. A record and its strong fields lie in different
+    /// partitions, so such buckets stay in key order.
     pub fn in_any_order(self) -> Self {
         Self {
-            order: Order::KeysFor(ORDERED_ROWS),
+            order: WalkOrder::KeysFor(ORDERED_ROWS),
             ..self
         }
     }
 
-    fn ready_alone(&mut self) -> Ready {
+    fn ready_without_strong_fields(&mut self) -> Ready {
         let walk = &mut self.main.walk;
         let ready = walk.ready();
         match (&mut self.order, &ready) {
-            (Order::KeysFor(0), Ready::Wanting) => {
-                self.order = Order::Partition(PartitionId(0), walk.behind().to_vec())
+            (WalkOrder::KeysFor(0), Ready::NeedsFill) => {
+                self.order = WalkOrder::Partition(PartitionId(0), walk.behind().to_vec())
             }
-            (Order::KeysFor(left), Ready::Entry(_)) => {
-                *left = left.saturating_sub(1);
+            (WalkOrder::KeysFor(remaining), Ready::Entry(_)) => {
+                *remaining = remaining.saturating_sub(1);
                 return ready;
             }
-            (Order::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => {
+            (WalkOrder::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => {
                 partition.0 += 1
             }
             _ => return ready,
         }
-        if let Order::Partition(partition, after) = &self.order {
+
+        if let WalkOrder::Partition(partition, after) = &self.order {
             walk.move_to(*partition, after.clone());
         }
-        Ready::Wanting
+        Ready::NeedsFill
     }
 
     /// Like [`Walk::ready`]. Only the user key of an entry's index key is meaningful.
     pub fn ready(&mut self) -> Ready {
         let Some((strong, names)) = self.strong.as_deref_mut() else {
-            return self.ready_alone();
+            return self.ready_without_strong_fields();
         };
         if !self.main.peek() || !strong.peek() {
-            return Ready::Wanting;
+            return Ready::NeedsFill;
         }
+
         let keys = self.main.key().into_iter().chain(strong.key());
         let first = keys
             .reduce(|one, other| {
@@ -157,11 +167,13 @@ impl Joined {
                 }
             })
             .map(<[u8]>::to_vec);
+
         let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
         let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key)
         else {
             return Ready::End;
         };
+
         let [merged, strong] = parts
             .each_ref()
             .map(|part| part.as_ref().map(|entry| &entry.object));
@@ -171,23 +183,19 @@ impl Joined {
         )))
     }
 
-    pub(crate) fn widen(&mut self) {
-        self.main.walk.widen();
-        self.strong
-            .iter_mut()
-            .for_each(|strong| strong.0.walk.widen());
+    pub(crate) fn grow_limit(&mut self) {
+        self.main.walk.grow_limit();
+        if let Some((strong, _)) = self.strong.as_deref_mut() {
+            strong.walk.grow_limit();
+        }
     }
 
     /// Fills the side for which [`Self::ready`] has stopped.
     pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
-        let strong = self
-            .strong
-            .as_deref_mut()
-            .filter(|_| !matches!(self.main.next, Ready::Wanting));
-        strong
-            .map_or(&mut self.main, |(side, _)| side)
-            .walk
-            .fill(until)
-            .await
+        let side = match self.strong.as_deref_mut() {
+            Some((strong, _)) if !matches!(self.main.next, Ready::NeedsFill) => strong,
+            Some(_) | None => &mut self.main,
+        };
+        side.walk.fill(until).await
     }
 }

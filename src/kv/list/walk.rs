@@ -1,6 +1,6 @@
-//! Builds a list from a read quorum of each partition, this node first. An owner may fall silent,
-//! fail to read or know a newer layout. The list then resumes after the last complete key, with
-//! other owners or the newer layout. It retries an owner only if no other is left.
+//! Builds a list from a read quorum of each partition, and prefers this node. An owner may stop
+//! responding, fail to read or know a newer layout. The list then resumes after the last complete
+//! key, with other owners or the newer layout. It retries an owner only if no other is left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -11,7 +11,7 @@ use futures_util::future::{join, join_all, try_join_all};
 
 use crate::Keys;
 use crate::list::Range;
-use crate::list::here::{Gathered, Here, Part, has_moved};
+use crate::list::here::{LocalScan, ScanBatch, ScanSpec, has_moved};
 use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
@@ -35,54 +35,56 @@ use ringfort_runtime::worker;
 
 /// How often one step of a list restarts because of a newer layout. Before each restart, this
 /// node's view catches up with the owner that refused.
-const ROWS_STALE_MAX: usize = 8;
-/// Doubtful rows of a strong bucket that are read at a time. Each may bring a large value.
-const DOUBTS_AT_ONCE: usize = 64;
+const STALE_RESTARTS_MAX: usize = 8;
+/// The number of doubtful rows of a strong bucket that are read at a time. Each may bring a large
+/// value.
+const CONCURRENT_REREADS_MAX: usize = 64;
 
 /// Walks a bucket in key order over a read quorum, including deleted and expired keys.
 pub struct Walk {
     kv: Keys,
     bucket: BucketId,
     partitions: Partitions,
-    /// Starts after the last complete key.
+    /// The remaining range, which starts after the last complete key.
     range: Range,
     depth: Depth,
-    /// Entries wanted at a time.
+    /// The number of entries to fetch at a time.
     limit: usize,
-    run: Option<Run>,
+    attempt: Option<WalkAttempt>,
     /// The next rows of a strong bucket, with their doubts resolved.
     settled: VecDeque<Entry>,
     /// The partitions that each node could not list.
-    without: BTreeMap<NodeId, Partitions>,
-    /// The reason, if this node could not list some.
-    why: Option<NodeError>,
-    /// Shared with the scans, which keep it even after the client has disconnected.
-    turn: Arc<Permit>,
+    unreadable: BTreeMap<NodeId, Partitions>,
+    /// This node's own error, if it could not list some partitions.
+    error: Option<NodeError>,
+    /// The list's permit. The scans share it, and keep it even after the client has disconnected.
+    permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
     settles_every_row: bool,
 }
 
 /// A walk under one view, over a fixed set of owners.
-struct Run {
+struct WalkAttempt {
     view: Arc<View>,
     kind: Kind,
     merging: Merging,
-    here: Option<Box<Here>>,
+    local_scan: Option<Box<LocalScan>>,
 }
 
+/// The next result of a walk.
 pub enum Ready {
     Entry(Box<Entry>),
-    /// Call [`Walk::fill`] first.
-    Wanting,
+    /// The caller must call [`Walk::fill`] first.
+    NeedsFill,
     End,
 }
 
 enum OwnerRows {
-    /// Its next rows, and whether more follow.
+    /// The owner's next rows, and whether more follow.
     Rows(Vec<Entry>, bool),
     /// The owner cannot list these partitions. The error is set only for this node.
-    Without(Partitions, Option<NodeError>),
-    /// The owner has a newer layout. Holds the index of its view.
+    Unreadable(Partitions, Option<NodeError>),
+    /// The owner has a newer layout. The number is the index of its view.
     Stale(u64),
 }
 
@@ -93,9 +95,11 @@ impl Walk {
         mut range: Range,
         depth: Depth,
         limit: usize,
-        turn: Arc<Permit>,
+        permit: Arc<Permit>,
     ) -> Self {
-        cut(&mut range); // The merge of two records needs their items.
+        truncate_start(&mut range);
+
+        // Merging two records needs their items, so a map is always read whole.
         let depth = if kv
             .view()
             .bucket(bucket)
@@ -105,8 +109,9 @@ impl Walk {
         } else {
             depth
         };
+
         let kv = kv.clone();
-        let without = BTreeMap::new();
+        let unreadable = BTreeMap::new();
         Self {
             kv,
             bucket,
@@ -115,11 +120,11 @@ impl Walk {
             range,
             depth,
             limit,
-            run: None,
+            attempt: None,
             settled: VecDeque::new(),
-            without,
-            why: None,
-            turn,
+            unreadable,
+            error: None,
+            permit,
             snapshot: None,
             settles_every_row: false,
         }
@@ -150,44 +155,47 @@ impl Walk {
             .map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
-    /// Takes larger steps from now on. Each step enters every partition, however few rows it
-    /// brings.
-    pub(crate) fn widen(&mut self) {
+    /// Fetches more rows at a time from now on, because each fetch enters every partition, however
+    /// few rows it returns.
+    pub(crate) fn grow_limit(&mut self) {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
     }
 
     /// Continues in a single partition, after this key.
     pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
-        (self.partitions, self.range.after, self.run) =
-            (Partitions::from_iter([partition]), after, None);
+        self.partitions = Partitions::from_iter([partition]);
+        self.range.after = after;
+        self.attempt = None;
         self.settled.clear();
     }
 
-    /// The last complete key, or the start of the range.
+    /// Returns the last complete key, or the start of the range.
     pub fn behind(&self) -> &[u8] {
         &self.range.after
     }
 
-    /// The next entry, without waiting.
+    /// Returns the next entry without waiting.
     pub fn ready(&mut self) -> Ready {
         // No key can have such a long prefix.
         if self.range.prefix.len() > KEY_BYTES_MAX {
             return Ready::End;
         }
-        let Some(run) = &mut self.run else {
-            return Ready::Wanting;
+
+        let Some(attempt) = &mut self.attempt else {
+            return Ready::NeedsFill;
         };
-        match self
-            .settled
-            .pop_front()
-            .map_or_else(|| run.merging.step(), |entry| Step::Entry(Box::new(entry)))
-        {
+
+        let step = match self.settled.pop_front() {
+            Some(entry) => Step::Entry(Box::new(entry)),
+            None => attempt.merging.step(),
+        };
+        match step {
             Step::Entry(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
                 Ready::Entry(entry)
             }
-            Step::Wanting => Ready::Wanting,
+            Step::Wanting => Ready::NeedsFill,
             Step::End => Ready::End,
         }
     }
@@ -197,34 +205,37 @@ impl Walk {
     /// the deadline.
     pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier step may have recovered.
-        let mut forgivable = !self.without.is_empty();
-        let mut stale = 0;
-        while SteadyTime::now() < until && stale <= ROWS_STALE_MAX {
-            let mut run = match self
-                .run
-                .take()
-                .map_or_else(|| self.begin(), |run| Ok(Ok(run)))?
-            {
-                Ok(run) => run,
-                Err(_) if forgivable => {
-                    forgivable = false;
-                    self.without.clear();
-                    continue;
-                }
-                Err(too_few) => return Err(self.too_few(too_few)),
+        let mut may_retry_owners = !self.unreadable.is_empty();
+        let mut restarts = 0;
+        while SteadyTime::now() < until && restarts <= STALE_RESTARTS_MAX {
+            let mut attempt = match self.attempt.take() {
+                Some(attempt) => attempt,
+                None => match self.plan_attempt()? {
+                    Ok(attempt) => attempt,
+                    Err(_) if may_retry_owners => {
+                        may_retry_owners = false;
+                        self.unreadable.clear();
+                        continue;
+                    }
+                    Err(too_few) => return Err(self.too_few(too_few)),
+                },
             };
-            let mut is_whole = true;
-            let mut ahead = None;
-            for (from, heard) in self.hear(&mut run, until).await {
-                is_whole &= self.took(&mut run, from, heard, &mut ahead);
+
+            let mut can_continue = true;
+            let mut newest_view = None;
+            for (from, response) in self.fetch_rows(&mut attempt, until).await {
+                can_continue &=
+                    self.handle_response(&mut attempt, from, response, &mut newest_view);
             }
-            if is_whole {
+
+            if can_continue {
                 // In a snapshot the highest accepted ballot wins, as it would in the first proposal
                 // after a power cut.
-                if run.kind.is_strong() && self.snapshot.is_none() {
-                    self.settled = Box::pin(self.settle(&mut run)).await?.into();
+                if attempt.kind.is_strong() && self.snapshot.is_none() {
+                    self.settled = Box::pin(self.settle(&mut attempt)).await?.into();
                 }
-                self.run = Some(run);
+                self.attempt = Some(attempt);
+
                 // If the bucket was removed, the rows may be only its remains.
                 return self
                     .view()
@@ -232,11 +243,13 @@ impl Walk {
                     .map(|_| ())
                     .ok_or(NodeError::BucketGone);
             }
-            if let Some(ahead) = ahead {
-                stale += 1;
-                self.kv.0.control.wait_for_index(ahead, until).await;
+
+            if let Some(newest_view) = newest_view {
+                restarts += 1;
+                self.kv.0.control.wait_for_index(newest_view, until).await;
             }
         }
+
         Err(NodeError::TooSlow {
             budget: OPERATION_BUDGET,
         })
@@ -244,26 +257,31 @@ impl Walk {
 
     /// Takes all rows of a strong bucket that are complete, and reads those again whose value may
     /// not be the chosen one.
-    async fn settle(&self, run: &mut Run) -> Result<Vec<Entry>, NodeError> {
+    async fn settle(&self, attempt: &mut WalkAttempt) -> Result<Vec<Entry>, NodeError> {
         let mut entries = Vec::new();
-        while let Step::Entry(mut entry) = run.merging.step() {
-            // While a partition moves, a value needs a majority of both its lists, and a list asks
-            // only one.
-            entry.is_doubtful |= run.view.assignment(entry.key.partition()).next.is_some();
+        while let Step::Entry(mut entry) = attempt.merging.step() {
+            // While a partition moves, a value needs a majority of both its old and its new owners,
+            // and a list reads only one of these sets.
+            entry.is_doubtful |= attempt
+                .view
+                .assignment(entry.key.partition())
+                .next
+                .is_some();
             entry.is_doubtful |= self.settles_every_row;
             entries.push(*entry);
         }
+
         let mut doubtful: Vec<&mut Entry> = entries
             .iter_mut()
             .filter(|entry| entry.is_doubtful)
             .collect();
-        for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
-            let found = try_join_all(some.iter().map(|entry| self.read_again(&entry.key))).await?;
-            for (entry, object) in some.iter_mut().zip(found) {
+        for chunk in doubtful.chunks_mut(CONCURRENT_REREADS_MAX) {
+            let found = try_join_all(chunk.iter().map(|entry| self.read_again(&entry.key))).await?;
+            for (entry, object) in chunk.iter_mut().zip(found) {
                 let key = entry.key.clone();
                 let object = object.map(cell::plain).unwrap_or_default();
                 **entry = match self.depth {
-                    Depth::Brief => Entry::brief(key, object, run.kind),
+                    Depth::Brief => Entry::brief(key, object, attempt.kind),
                     Depth::Whole => Entry::whole(key, object),
                 };
             }
@@ -280,8 +298,8 @@ impl Walk {
         }
     }
 
-    /// Plans a run under the current view, without the owners that are known to have failed.
-    fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
+    /// Plans an attempt under the current view, without the owners that are known to have failed.
+    fn plan_attempt(&self) -> Result<Result<WalkAttempt, TooFew>, NodeError> {
         let view = self.view();
         let me = self.kv.me();
         let known = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
@@ -294,20 +312,21 @@ impl Walk {
             .map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers))))
             .collect();
 
-        let mut without = self.without.clone();
+        let mut unreadable = self.unreadable.clone();
         if let Some(snapshot) = &self.snapshot {
             let absent = view
                 .state
                 .members
                 .keys()
                 .filter(|node| !snapshot.nodes.contains(node));
-            without.extend(absent.map(|node| (*node, Partitions::ALL)));
+            unreadable.extend(absent.map(|node| (*node, Partitions::ALL)));
         }
-        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &without) {
+        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &unreadable) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),
         };
-        let part = |partitions: &Partitions| Part {
+
+        let spec = |partitions: &Partitions| ScanSpec {
             bucket: self.bucket,
             kind: known.kind,
             partitions: *partitions,
@@ -315,69 +334,90 @@ impl Walk {
             depth: self.depth,
             snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
-        let here = plan
+        let local_scan = plan
             .get(&me)
-            .map(|mine| Box::new(Here::new(&self.kv, part(mine))));
+            .map(|local| Box::new(LocalScan::new(&self.kv, spec(local))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
-        Ok(Ok(Run {
+        Ok(Ok(WalkAttempt {
             view,
             kind: known.kind,
             merging,
-            here,
+            local_scan,
         }))
     }
 
-    async fn hear(&self, run: &mut Run, until: SteadyTime) -> Vec<(NodeId, OwnerRows)> {
+    /// Fetches rows from all owners whose rows the merge needs next, concurrently.
+    async fn fetch_rows(
+        &self,
+        attempt: &mut WalkAttempt,
+        until: SteadyTime,
+    ) -> Vec<(NodeId, OwnerRows)> {
         let me = self.kv.me();
-        let mut looks = None;
-        let mut asks = Vec::new();
-        for (node, partitions, after) in run.merging.wanted() {
+        let mut local_scan_due = None;
+        let mut remote_requests = Vec::new();
+        for (node, partitions, after) in attempt.merging.wanted() {
             if node == me {
-                looks = run.here.take();
+                local_scan_due = attempt.local_scan.take();
             } else {
-                asks.push(self.ask(&run.view, node, partitions, after, until));
+                remote_requests.push(self.request_rows(
+                    &attempt.view,
+                    node,
+                    partitions,
+                    after,
+                    until,
+                ));
             }
         }
-        let look = async {
-            match looks {
-                Some(here) => Some(self.look_here(&run.view, here).await),
+
+        let local_request = async {
+            match local_scan_due {
+                Some(local_scan) => Some(self.scan_locally(&attempt.view, local_scan).await),
                 None => None,
             }
         };
-        let (looked, mut heard) = join(look, join_all(asks)).await;
-        if let Some((here, mine)) = looked {
-            run.here = here;
-            heard.push((me, mine));
+        let (scanned, mut responses) = join(local_request, join_all(remote_requests)).await;
+        if let Some((local_scan, local)) = scanned {
+            attempt.local_scan = local_scan;
+            responses.push((me, local));
         }
-        heard
+        responses
     }
 
-    async fn look_here(&self, view: &View, mut here: Box<Here>) -> (Option<Box<Here>>, OwnerRows) {
+    async fn scan_locally(
+        &self,
+        view: &View,
+        mut local_scan: Box<LocalScan>,
+    ) -> (Option<Box<LocalScan>>, OwnerRows) {
         if !self.kv.0.cluster.is_serving() {
-            return (None, OwnerRows::Without(Partitions::ALL, None));
+            return (None, OwnerRows::Unreadable(Partitions::ALL, None));
         }
+
         let limit = self.limit;
-        let turn = Arc::clone(&self.turn);
-        let partitions = here.partitions();
-        let looked = worker::block("listing keys", move || {
-            let _turn = turn;
-            let gathered = here.gather(limit);
-            Ok((here, gathered))
+        let permit = Arc::clone(&self.permit);
+        let partitions = local_scan.partitions();
+        let scanned = worker::block("listing keys", move || {
+            let _permit = permit;
+            let batch = local_scan.next_batch(limit);
+            Ok((local_scan, batch))
         });
-        let (mut here, Gathered { entries, more }) = match looked.await {
-            Ok(looked) => looked,
-            Err(why) => return (None, OwnerRows::Without(Partitions::ALL, Some(why))),
+        let (mut local_scan, ScanBatch { entries, more }) = match scanned.await {
+            Ok(scanned) => scanned,
+            Err(error) => return (None, OwnerRows::Unreadable(Partitions::ALL, Some(error))),
         };
+
         if has_moved(&self.view(), view.state.layout.version, partitions) {
             return (None, OwnerRows::Stale(0));
         }
-        if !here.lost.is_empty() {
-            return (None, OwnerRows::Without(here.lost, here.why.take()));
+        if !local_scan.unreadable.is_empty() {
+            return (
+                None,
+                OwnerRows::Unreadable(local_scan.unreadable, local_scan.error.take()),
+            );
         }
-        (Some(here), OwnerRows::Rows(entries, more))
+        (Some(local_scan), OwnerRows::Rows(entries, more))
     }
 
-    fn ask(
+    fn request_rows(
         &self,
         view: &View,
         to: NodeId,
@@ -385,7 +425,8 @@ impl Walk {
         after: &[u8],
         until: SteadyTime,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
-        // The owner's share plus a margin, because keys are spread unevenly and some are deleted.
+        // Request the owner's share plus a margin, because keys are spread unevenly and some are
+        // deleted.
         let share = match self.partitions.len() {
             1 => self.limit,
             all => self.limit * partitions.len() * 5 / (all * 4) + 16,
@@ -399,6 +440,7 @@ impl Walk {
             limit: u32::try_from(share.min(ROWS_MAX)).unwrap_or(u32::MAX),
             depth: self.depth,
         };
+
         let left_ms = time::millis(until.remaining().min(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = match &self.snapshot {
@@ -409,7 +451,7 @@ impl Walk {
         };
         let steady_ms = SteadyTime::now().as_millis();
         let stamp = self.kv.0.cluster.stamp();
-        let question = RequestFrame {
+        let frame = RequestFrame {
             epoch,
             view: view.needed,
             steady_ms,
@@ -418,18 +460,20 @@ impl Walk {
             stamp,
             request,
         };
+
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,
         };
-        let answer =
+        let pending =
             self.kv
                 .0
                 .cluster
-                .ask(to, lane, question.encode(), Duration::from_millis(left_ms));
+                .ask(to, lane, frame.encode(), Duration::from_millis(left_ms));
+
         let bucket = self.bucket;
         async move {
-            let heard = match answer.await {
+            let response = match pending.await {
                 Ok(ResponseFrame {
                     response:
                         Response::Rows {
@@ -446,9 +490,10 @@ impl Walk {
                 Ok(ResponseFrame {
                     response: Response::Rows { without, .. },
                     ..
-                }) => Some(without.common(partitions))
-                    .filter(|some| !some.is_empty())
-                    .map(|some| OwnerRows::Without(some, None)),
+                }) => {
+                    let unreadable = without.common(partitions);
+                    (!unreadable.is_empty()).then_some(OwnerRows::Unreadable(unreadable, None))
+                }
                 Ok(ResponseFrame {
                     response: Response::Refused(Why::Stale),
                     view,
@@ -456,54 +501,55 @@ impl Walk {
                 }) => Some(OwnerRows::Stale(view)),
                 Ok(_) | Err(_) => None,
             };
-            (
-                to,
-                heard.unwrap_or(OwnerRows::Without(Partitions::ALL, None)),
-            )
+
+            // An owner without a usable response counts as unable to list anything.
+            let response = response.unwrap_or(OwnerRows::Unreadable(Partitions::ALL, None));
+            (to, response)
         }
     }
 
-    /// Takes an owner's answer. Returns whether the run can continue.
-    fn took(
+    /// Handles an owner's response. Returns whether the attempt can continue.
+    fn handle_response(
         &mut self,
-        run: &mut Run,
+        attempt: &mut WalkAttempt,
         from: NodeId,
-        heard: OwnerRows,
-        ahead: &mut Option<u64>,
+        response: OwnerRows,
+        newest_view: &mut Option<u64>,
     ) -> bool {
-        match heard {
+        match response {
             OwnerRows::Rows(entries, more) => {
-                let taken = run.merging.take(from, entries, more);
+                let taken = attempt.merging.take(from, entries, more);
                 if taken.is_err() {
                     tracing::warn!(%from, "rows of another node are not those that it was asked for");
-                    self.without.insert(from, Partitions::ALL);
+                    self.unreadable.insert(from, Partitions::ALL);
                 }
                 taken.is_ok()
             }
-            OwnerRows::Without(partitions, why) => {
-                self.without.entry(from).or_default().extend(partitions);
-                self.why = why.or_else(|| self.why.take());
+            OwnerRows::Unreadable(partitions, error) => {
+                self.unreadable.entry(from).or_default().extend(partitions);
+                self.error = error.or_else(|| self.error.take());
                 false
             }
             OwnerRows::Stale(index) => {
-                *ahead = (*ahead).max(Some(index));
+                *newest_view = (*newest_view).max(Some(index));
                 false
             }
         }
     }
 
-    /// If this node is the only owner, its own error is more useful.
-    fn too_few(&mut self, TooFew { there, need }: TooFew) -> NodeError {
-        let why = self.why.take().filter(|_| (there, need) == (0, 1));
-        why.unwrap_or(NodeError::TooFewOwners {
-            answered: there,
-            need,
-        })
+    /// Builds the error for a missing quorum. If this node is the only owner, its own error is more
+    /// useful.
+    fn too_few(&mut self, too_few: TooFew) -> NodeError {
+        let (answered, need) = (too_few.there, too_few.need);
+        match self.error.take() {
+            Some(error) if answered == 0 && need == 1 => error,
+            Some(_) | None => NodeError::TooFewOwners { answered, need },
+        }
     }
 }
 
 /// Shortens an `after` that is longer than any key, so that the range still selects the same keys.
-fn cut(range: &mut Range) {
+fn truncate_start(range: &mut Range) {
     if range.after.len() > KEY_BYTES_MAX {
         range.after.truncate(KEY_BYTES_MAX);
         if range.way == Way::Back {
@@ -519,13 +565,14 @@ pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
         .iter()
         .flat_map(|(_, rule)| rule.owners.iter().copied())
         .collect();
-    let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
-    let (silent, mut loud): (Vec<_>, Vec<_>) = others
+    let (local, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
+    let (silent, mut responsive): (Vec<_>, Vec<_>) = others
         .into_iter()
         .partition(|owner| kv.0.cluster.is_silent(*owner));
-    if loud.len() > 1 {
-        let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
-        loud.rotate_left(first);
+
+    if responsive.len() > 1 {
+        let first = usize::try_from(draw() % responsive.len() as u64).unwrap_or_default();
+        responsive.rotate_left(first);
     }
-    [mine, loud, silent]
+    [local, responsive, silent]
 }

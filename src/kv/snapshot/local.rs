@@ -1,5 +1,5 @@
-//! Holds this node's part of each snapshot. It lives in memory, and ends when its coordinator falls
-//! silent.
+//! Holds this node's part of each snapshot. A part exists only in memory, and is released when its
+//! coordinator stops renewing it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{KEEP_ALIVE_EVERY, PAUSE_MAX};
+use super::{KEEP_ALIVE_INTERVAL, PAUSE_MAX};
 use ringfort_base::time;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
@@ -17,15 +17,15 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::FrozenScan;
 use ringfort_store::partition::open::DiskStore;
 
-const IDLE_MAX: Duration = KEEP_ALIVE_EVERY.saturating_mul(6);
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const IDLE_MAX: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct LocalSnapshots {
     store: Arc<DiskStore>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
-    /// By id, with the time of the last use.
-    all: Mutex<BTreeMap<u64, (Arc<LocalSnapshot>, Instant)>>,
+    /// The snapshots, each with the time of its last use.
+    by_id: Mutex<BTreeMap<u64, (Arc<LocalSnapshot>, Instant)>>,
 }
 
 pub(crate) struct LocalSnapshot {
@@ -39,11 +39,12 @@ impl LocalSnapshots {
             store: runtime.store.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            all: Mutex::default(),
+            by_id: Mutex::default(),
         }
     }
 
-    /// Leaves the journal paused.
+    /// Pauses the journal and freezes the durable data. The journal stays paused until it is
+    /// resumed, or for [`PAUSE_MAX`].
     pub(super) async fn freeze(self: &Arc<Self>, id: u64) -> Result<(), NodeError> {
         self.store.journal().pause(id, time::mono() + PAUSE_MAX);
         let store = Arc::clone(&self.store);
@@ -53,28 +54,30 @@ impl LocalSnapshots {
             scan,
             view: self.control.view(),
         };
-        self.all
+
+        self.by_id
             .lock()
             .insert(id, (Arc::new(snapshot), time::mono()));
         worker::spawn_for_request("snapshot", Arc::clone(self).expire(id));
         Ok(())
     }
 
-    /// Also keeps it alive.
+    /// Returns a snapshot, and postpones its expiry.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<LocalSnapshot>> {
-        let mut all = self.all.lock();
-        let (snapshot, used) = all.get_mut(&id)?;
-        *used = time::mono();
+        let mut by_id = self.by_id.lock();
+        let (snapshot, last_used) = by_id.get_mut(&id)?;
+        *last_used = time::mono();
         Some(Arc::clone(snapshot))
     }
 
     pub(super) async fn release(&self, id: u64) {
         self.store.journal().resume(id);
-        let Some(snapshot) = self.all.lock().remove(&id) else {
+        let Some(snapshot) = self.by_id.lock().remove(&id) else {
             return;
         };
 
-        // This deletes the tables that compactions have replaced meanwhile.
+        // Dropping the snapshot blocks, because it deletes the tables that compactions have
+        // replaced meanwhile.
         let delete = move || {
             drop(snapshot);
             Ok(())
@@ -82,25 +85,28 @@ impl LocalSnapshots {
         let _dropped_anyway = worker::block("releasing a snapshot", delete).await;
     }
 
+    /// Releases the snapshot once it has been idle for [`IDLE_MAX`], or the disk has filled up.
     async fn expire(self: Arc<Self>, id: u64) {
-        let before = self.disk.health();
+        let initial_health = self.disk.health();
         while self
-            .all
+            .by_id
             .lock()
             .get(&id)
-            .is_some_and(|(_, used)| used.elapsed() < IDLE_MAX)
+            .is_some_and(|(_, last_used)| last_used.elapsed() < IDLE_MAX)
         {
-            // The replaced tables that it keeps may be what fills the disk, and devices come before
-            // a backup. A release cannot bring back more room than there was.
-            let had_room = !before.disk_full
-                && before
+            // The replaced tables that the snapshot keeps may be what fills the disk, and the
+            // writes of devices matter more than a backup. A release helps only if the disk had
+            // space before.
+            let had_space = !initial_health.disk_full
+                && initial_health
                     .space
                     .is_none_or(|space| space.free >= self.disk.reserve());
-            if had_room && self.disk.health().disk_full {
+
+            if had_space && self.disk.health().disk_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");
                 break;
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         self.release(id).await;
     }

@@ -1,4 +1,4 @@
-//! Answers proposers and readers as an owner of strong keys. Local and remote questions take the
+//! Responds to proposers and readers as an owner of strong keys. Local and remote requests take the
 //! same path.
 
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{Decision, Pending, StoreError};
 
-/// Limit for the cells in one answer. Further questions fail and are retried.
-const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The limit for the cells in one response. Further requests fail and are retried.
+const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(super) struct Acceptor {
     store: Arc<DiskStore>,
@@ -24,8 +24,8 @@ pub(super) struct Acceptor {
     pub(super) cluster: Arc<Cluster>,
 }
 
-/// An answer that may be given once its record is durable.
-struct Vote {
+/// A vote that may be sent once its record is durable.
+struct PendingVote {
     partition: PartitionId,
     epoch: u64,
     pending: Option<Pending>,
@@ -41,14 +41,15 @@ impl Acceptor {
         }
     }
 
-    /// The durable cell, if this node may answer in that epoch.
-    pub(super) fn look_here(
+    /// Returns the durable cell, if this node may still serve that epoch.
+    pub(super) fn read_locally(
         &self,
         key: &IndexKey,
         epoch: u64,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let was_serving = self.cluster.is_serving();
         let held = self.store.read(key)?;
+
         let is_late = self
             .control
             .view()
@@ -61,18 +62,18 @@ impl Acceptor {
         }
     }
 
-    /// Returns once every promise and acceptance in the answers is durable.
-    pub(super) async fn answer(&self, questions: Vec<Question>) -> Vec<Answer> {
+    /// Votes on each request. Returns once every promise and acceptance is durable.
+    pub(super) async fn handle_requests(&self, requests: Vec<Question>) -> Vec<Answer> {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let mut bytes = 0;
-        let begin = |question| {
-            let vote = if is_serving && bytes < ANSWER_BYTES_MAX {
-                self.vote(&view, question)
+        let start_vote = |request| {
+            let vote = if is_serving && bytes < RESPONSE_BYTES_MAX {
+                self.vote(&view, request)
             } else {
                 Err(Answer::Failed)
             };
-            if let Ok(Vote {
+            if let Ok(PendingVote {
                 answer: Answer::Holds(Some(object)),
                 ..
             }) = &vote
@@ -84,8 +85,9 @@ impl Acceptor {
         let mut votes: Vec<_> = self
             .store
             .journal()
-            .together(|| questions.into_iter().map(begin).collect());
-        // The newest record goes first, so that the task wakes once.
+            .together(|| requests.into_iter().map(start_vote).collect());
+
+        // Await the newest record first, so that the task wakes only once.
         for vote in votes.iter_mut().rev() {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
                 && pending.durable().await.is_err()
@@ -93,48 +95,49 @@ impl Acceptor {
                 *vote = Err(Answer::Failed);
             }
         }
+
         // Meanwhile this node may have handed a partition to its new owners without this vote.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
-        let end = |vote: Result<Vote, Answer>| match vote {
+        let finish_vote = |vote: Result<PendingVote, Answer>| match vote {
             Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => {
                 Answer::Outdated { floor: 0 }
             }
             Ok(_) if !is_serving => Answer::Failed,
-            Ok(Vote { answer, .. }) | Err(answer) => answer,
+            Ok(PendingVote { answer, .. }) | Err(answer) => answer,
         };
-        votes.into_iter().map(end).collect()
+        votes.into_iter().map(finish_vote).collect()
     }
 
-    fn vote(
-        &self,
-        view: &View,
-        Question {
+    fn vote(&self, view: &View, request: Question) -> Result<PendingVote, Answer> {
+        let Question {
             key,
             epoch,
             floor,
             step,
-        }: Question,
-    ) -> Result<Vote, Answer> {
+        } = request;
+
         let key = key.get().ok_or(Answer::Failed)?;
         let partition = key.partition();
         if view.assignment(partition).is_over(epoch) {
             return Err(Answer::Outdated { floor: 0 });
         }
-        view.bucket(key.bucket())
-            .filter(|known| known.kind.is_strong())
-            .ok_or(Answer::Failed)?;
+        if !view
+            .bucket(key.bucket())
+            .is_some_and(|known| known.kind.is_strong())
+        {
+            return Err(Answer::Failed);
+        }
+
         let voted = match step {
             Step::Look { known } => self.store.read(&key).map(|held| {
                 let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
-                (
-                    None,
-                    if is_known {
-                        Answer::HoldsKnown
-                    } else {
-                        Answer::Holds(held.as_deref().cloned().map(Box::new))
-                    },
-                )
+                let answer = if is_known {
+                    Answer::HoldsKnown
+                } else {
+                    Answer::Holds(held.as_deref().cloned().map(Box::new))
+                };
+                (None, answer)
             }),
             Step::Prepare { ballot, known } => self.store.vote(&key, floor, |held, next| {
                 match cell::promise(held, ballot, next.above) {
@@ -145,6 +148,7 @@ impl Acceptor {
                             "a promise is never taken back"
                         );
                         assert_eq!(accepted, cell::ballots(held).1, "a promise accepts nothing");
+
                         let is_known = known == Some(accepted);
                         let answer = if is_known {
                             Answer::HoldsKnown
@@ -164,8 +168,9 @@ impl Acceptor {
                     })
             }
         };
+
         match voted {
-            Ok((pending, answer)) => Ok(Vote {
+            Ok((pending, answer)) => Ok(PendingVote {
                 partition,
                 epoch,
                 pending,

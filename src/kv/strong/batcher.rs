@@ -1,6 +1,6 @@
-//! Sends the questions about strong keys to their owners. Concurrent questions share one message to
-//! each owner, and one sync there. Reads are batched separately, so that they never wait for a
-//! sync.
+//! Sends the requests about strong keys to their owners. Concurrent requests share one message to
+//! each owner, and one sync on that owner. Reads are batched separately, so that they never wait
+//! for a sync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 
 use super::acceptor::Acceptor;
 use super::promises::Promises;
-use super::proposer::Mail;
-use crate::coordinator::batcher::{Batcher, Turn};
+use super::proposer::ProposerMessage;
+use crate::coordinator::batcher::{BatchPermit, Batcher};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::SteadyTime;
@@ -24,55 +24,57 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 
-/// Limit for the questions in one message. A larger question gets its own message.
+/// The limit for the requests in one message. A larger request gets its own message.
 const MESSAGE_BYTES: usize = 128 * 1024;
 
-pub(super) struct Letter {
+/// One request about a key, for several of its owners.
+pub(super) struct VoteRequest {
     pub(super) to: Owners,
-    pub(super) question: Question,
-    /// Comes back with each reply.
+    pub(super) body: Question,
+    /// The ballot that each reply carries back.
     pub(super) ballot: Ballot,
-    /// The cell that the question names as known.
+    /// The cell that the sender already has. An owner that holds the same one need not send it.
     pub(super) known: Option<Arc<Object>>,
-    pub(super) back: mpsc::Sender<Mail>,
+    pub(super) reply_to: mpsc::Sender<ProposerMessage>,
 }
 
-pub(super) struct Reply {
+pub(super) struct VoteReply {
     pub(super) from: NodeId,
     pub(super) ballot: Ballot,
-    pub(super) heard: Heard,
+    pub(super) vote: OwnerVote,
 }
 
-/// An [`Answer`] as the cores need it.
-pub(super) enum Heard {
+/// An owner's [`Answer`], in the form that the cores need.
+pub(super) enum OwnerVote {
     Holds(Option<Arc<Object>>),
     Accepted,
     Rejected(Stamp),
     Failed,
-    /// No answer came, possibly because of load.
+    /// No response arrived, possibly because of load.
     Silent,
-    /// `view` is the index of the owner's view.
+    /// The request's epoch or floor is outdated. `view` is the index of the owner's view.
     Outdated {
         view: u64,
         floor: u64,
     },
 }
 
-/// An owner's answers to one message. `answers` is empty if it did not reply.
-struct Answers {
+/// An owner's response to one message. `answers` is empty if the owner did not respond.
+struct OwnerResponse {
     from: NodeId,
-    /// The positions of the letters in their batch.
-    letters: Vec<usize>,
+    /// The positions of the message's requests in their batch.
+    positions: Vec<usize>,
     answers: Vec<Answer>,
     view: u64,
+    /// The owner's steady clock. `None` unless another node has returned votes.
     steady_ms: Option<u64>,
 }
 
 pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
     promises: Arc<Promises>,
-    looks: Batcher<Letter>,
-    votes: Batcher<Letter>,
+    reads: Batcher<VoteRequest>,
+    votes: Batcher<VoteRequest>,
 }
 
 impl VoteBatcher {
@@ -80,156 +82,171 @@ impl VoteBatcher {
         Self {
             acceptor,
             promises,
-            looks: Batcher::default(),
+            reads: Batcher::default(),
             votes: Batcher::default(),
         }
     }
 
-    /// Each owner's [`Reply`] arrives on `letter.back` within [`ANSWER_BUDGET`].
-    pub(super) fn send(&self, letter: Letter) {
-        let is_read = matches!(letter.question.step, Step::Look { .. });
-        let batcher = if is_read { &self.looks } else { &self.votes };
-        let Some(claim) = batcher.push(letter) else {
+    /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`
+    /// within [`ANSWER_BUDGET`].
+    pub(super) fn send(&self, request: VoteRequest) {
+        let is_read = matches!(request.body.step, Step::Look { .. });
+        let batcher = if is_read { &self.reads } else { &self.votes };
+        let Some(claim) = batcher.push(request) else {
             return;
         };
+
         let acceptor = Arc::clone(&self.acceptor);
         let promises = (!is_read).then(|| Arc::clone(&self.promises));
         worker::spawn_for_request("votes", async move {
-            let (letters, turn) = claim.start().await;
-            deliver(&acceptor, &letters, turn, promises.as_deref()).await;
+            let (requests, permit) = claim.start().await;
+            deliver(&acceptor, &requests, permit, promises.as_deref()).await;
         });
     }
 }
 
-/// `promises` learns of failed and rejected votes here, because the last vote often arrives after
-/// its proposer has ended.
+/// Sends a batch, and passes each vote to its requester. This function reports failed and rejected
+/// votes to `promises`, because the last vote often arrives after its proposer has ended.
 async fn deliver(
     acceptor: &Arc<Acceptor>,
-    letters: &[Letter],
-    mut turn: Turn,
+    requests: &[VoteRequest],
+    mut permit: BatchPermit,
     promises: Option<&Promises>,
 ) {
     let me = acceptor.cluster.who.node;
+
+    // Split the requests for each owner into messages. A message is its size and the positions of
+    // its requests.
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
-    for (at, letter) in letters.iter().enumerate() {
-        let more = letter.question.approx_size();
-        for owner in &letter.to {
-            let all = messages.entry(*owner).or_default();
-            match all
-                .last_mut()
-                .filter(|(bytes, _)| bytes + more <= MESSAGE_BYTES)
-            {
-                Some((bytes, positions)) => {
-                    *bytes += more;
-                    positions.push(at);
+    for (position, request) in requests.iter().enumerate() {
+        let size = request.body.approx_size();
+        for owner in &request.to {
+            let owner_messages = messages.entry(*owner).or_default();
+            match owner_messages.last_mut() {
+                Some((bytes, positions)) if *bytes + size <= MESSAGE_BYTES => {
+                    *bytes += size;
+                    positions.push(position);
                 }
-                None => all.push((more, vec![at])),
+                Some(_) | None => owner_messages.push((size, vec![position])),
             }
         }
     }
-    let mut waits = FuturesUnordered::new();
-    for (owner, all) in messages {
-        for (_, positions) in all {
-            let questions = positions
+
+    let mut in_flight = FuturesUnordered::new();
+    for (owner, owner_messages) in messages {
+        for (_, positions) in owner_messages {
+            let bodies = positions
                 .iter()
-                .filter_map(|at| letters.get(*at))
-                .map(|it| it.question.clone())
+                .filter_map(|position| requests.get(*position))
+                .map(|request| request.body.clone())
                 .collect();
-            waits.push(ask(acceptor, owner, positions, questions));
+            in_flight.push(send_message(acceptor, owner, positions, bodies));
         }
     }
-    while let Some(Answers {
+
+    while let Some(OwnerResponse {
         from,
-        letters: positions,
+        positions,
         answers,
         view,
         steady_ms,
-    }) = waits.next().await
+    }) = in_flight.next().await
     {
-        // The first remote answer usually completes the majority. Until then the next batch grows.
+        // The first remote response usually completes the majority. Until then the next batch
+        // grows.
         if from != me && steady_ms.is_some() {
-            drop(turn.take());
+            drop(permit.take());
         }
         if let Some(promises) = promises {
-            promises.note_voter(from, answers.iter().any(|answer| *answer != Answer::Failed));
+            promises.record_voter(from, answers.iter().any(|answer| *answer != Answer::Failed));
         }
 
         let mut answers = answers.into_iter();
-        for letter in positions.into_iter().filter_map(|at| letters.get(at)) {
-            let heard = hear(answers.next(), letter, view, steady_ms);
+        for request in positions
+            .into_iter()
+            .filter_map(|position| requests.get(position))
+        {
+            let vote = to_owner_vote(answers.next(), request, view, steady_ms);
+
             if from != me
                 && matches!(
-                    (&letter.question.step, &heard),
-                    (Step::Accept(_), Heard::Failed | Heard::Silent)
+                    (&request.body.step, &vote),
+                    (Step::Accept(_), OwnerVote::Failed | OwnerVote::Silent)
                 )
-                && let Some(key) = letter.question.key.get()
+                && let Some(key) = request.body.key.get()
             {
                 acceptor.cluster.missed(from, &key);
             }
-            if let (Heard::Rejected(_), Step::Accept(_), Some(promises)) =
-                (&heard, &letter.question.step, promises)
-                && let Some(key) = letter.question.key.get()
+
+            if let (OwnerVote::Rejected(_), Step::Accept(_), Some(promises)) =
+                (&vote, &request.body.step, promises)
+                && let Some(key) = request.body.key.get()
             {
                 promises.revoke(key);
             }
-            let _ended_or_full = letter.back.try_send(Mail::Reply(Reply {
-                from,
-                ballot: letter.ballot,
-                heard,
-            }));
+
+            let _closed_or_full =
+                request
+                    .reply_to
+                    .try_send(ProposerMessage::VoteReply(VoteReply {
+                        from,
+                        ballot: request.ballot,
+                        vote,
+                    }));
         }
     }
 }
 
-fn ask(
+fn send_message(
     acceptor: &Arc<Acceptor>,
     from: NodeId,
-    letters: Vec<usize>,
-    questions: Vec<Question>,
-) -> Waiting<Answers> {
+    positions: Vec<usize>,
+    bodies: Vec<Question>,
+) -> Waiting<OwnerResponse> {
     let cluster = &acceptor.cluster;
     let view = acceptor.control.view().index;
     if from == cluster.who.node {
         let acceptor = Arc::clone(acceptor);
         return Box::pin(async move {
-            Answers {
+            OwnerResponse {
                 from,
-                letters,
-                answers: acceptor.answer(questions).await,
+                positions,
+                answers: acceptor.handle_requests(bodies).await,
                 view,
                 steady_ms: None,
             }
         });
     }
+
     let frame = RequestFrame {
         view,
-        ..cluster.frame(Request::Votes(questions), ANSWER_BUDGET)
+        ..cluster.frame(Request::Votes(bodies), ANSWER_BUDGET)
     };
-    let answer = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
+    let response = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
     Box::pin(async move {
-        match answer.await {
+        match response.await {
             Ok(ResponseFrame {
                 response: Response::Votes(answers),
                 view,
                 steady_ms,
                 ..
-            }) => Answers {
+            }) => OwnerResponse {
                 from,
-                letters,
+                positions,
                 answers,
                 view,
                 steady_ms: Some(steady_ms),
             },
-            Ok(_) => Answers {
+            Ok(_) => OwnerResponse {
                 from,
-                answers: vec![Answer::Failed; letters.len()],
-                letters,
+                answers: vec![Answer::Failed; positions.len()],
+                positions,
                 view,
                 steady_ms: None,
             },
-            Err(_) => Answers {
+            Err(_) => OwnerResponse {
                 from,
-                letters,
+                positions,
                 answers: Vec::new(),
                 view,
                 steady_ms: None,
@@ -238,19 +255,26 @@ fn ask(
     })
 }
 
-fn hear(answer: Option<Answer>, letter: &Letter, view: u64, steady_ms: Option<u64>) -> Heard {
+fn to_owner_vote(
+    answer: Option<Answer>,
+    request: &VoteRequest,
+    view: u64,
+    steady_ms: Option<u64>,
+) -> OwnerVote {
     match answer {
         Some(Answer::Holds(mut object)) => {
-            if let Some((object, theirs_ms)) = object.as_mut().zip(steady_ms) {
-                object.rebase(theirs_ms, SteadyTime::now().as_millis());
+            if let Some((object, owner_ms)) = object.as_mut().zip(steady_ms) {
+                object.rebase(owner_ms, SteadyTime::now().as_millis());
             }
-            Heard::Holds(object.map(Arc::from))
+            OwnerVote::Holds(object.map(Arc::from))
         }
-        Some(Answer::HoldsKnown) if letter.known.is_some() => Heard::Holds(letter.known.clone()),
-        Some(Answer::Accepted) => Heard::Accepted,
-        Some(Answer::Rejected(stamp)) => Heard::Rejected(stamp),
-        Some(Answer::Outdated { floor }) => Heard::Outdated { view, floor },
-        Some(Answer::HoldsKnown | Answer::Failed) => Heard::Failed,
-        None => Heard::Silent,
+        Some(Answer::HoldsKnown) if request.known.is_some() => {
+            OwnerVote::Holds(request.known.clone())
+        }
+        Some(Answer::Accepted) => OwnerVote::Accepted,
+        Some(Answer::Rejected(stamp)) => OwnerVote::Rejected(stamp),
+        Some(Answer::Outdated { floor }) => OwnerVote::Outdated { view, floor },
+        Some(Answer::HoldsKnown | Answer::Failed) => OwnerVote::Failed,
+        None => OwnerVote::Silent,
     }
 }

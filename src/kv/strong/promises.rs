@@ -12,58 +12,55 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_store::cache_size;
 
-/// Enough for about 70,000 keys that this node owns.
+/// The size of the cache, which is enough for about 70,000 keys that this node owns.
 const CACHE_BYTES: u64 = 16 << 20;
-/// What the cache needs for an entry beside its key and its cell.
+/// The bytes that the cache needs for an entry, in addition to its key and its cell.
 const ENTRY_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The encoded cell and its expiry, if this node is no owner. An owner reads its replica, which
-    /// also shows most rivals.
+    /// The encoded cell and its expiry, if this node is not an owner. An owner reads its replica
+    /// instead, which also shows most competing proposals.
     pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
 }
 
 enum Entry {
     Held(CachedPromise),
-    /// A proposal is using it. The entry stays, so that the cache knows which keys are used often.
+    /// A proposal is using the promise. The entry stays, so that the cache knows which keys are
+    /// used often.
     Taken,
     /// The next proposal needs a first round, even if the current one is chosen.
     Revoked,
 }
 
 #[derive(Clone)]
-struct Size;
+struct EntryWeighter;
 
-impl Weighter<IndexKey, Entry> for Size {
+impl Weighter<IndexKey, Entry> for EntryWeighter {
     fn weight(&self, key: &IndexKey, entry: &Entry) -> u64 {
-        let cell_bytes = if let Entry::Held(CachedPromise {
-            cell: Some((cell, _)),
-            ..
-        }) = entry
-        {
-            cell.capacity()
-        } else {
-            0
+        let cell_bytes = match entry {
+            Entry::Held(cached) => cached.cell.as_ref().map_or(0, |(cell, _)| cell.capacity()),
+            Entry::Taken | Entry::Revoked => 0,
         };
         (ENTRY_BYTES + key.as_bytes().len() + cell_bytes) as u64
     }
 }
 
 pub(super) struct Promises {
-    cache: Mutex<Cache<IndexKey, Entry, Size>>,
+    cache: Mutex<Cache<IndexKey, Entry, EntryWeighter>>,
     failing_voters: Mutex<Owners>,
 }
 
 impl Promises {
     pub(super) fn new() -> Self {
-        let cache = Cache::with_weighter(cache_size::scaled(CACHE_BYTES), Size);
+        let cache = Cache::with_weighter(cache_size::scaled(CACHE_BYTES), EntryWeighter);
         Self {
             cache: Mutex::new(cache),
             failing_voters: Mutex::default(),
         }
     }
 
+    /// Takes the key's promise for one proposal. This also clears a revocation.
     pub(super) fn take(&self, key: &IndexKey) -> Option<CachedPromise> {
         match std::mem::replace(&mut *self.cache.lock().get_mut(key)?, Entry::Taken) {
             Entry::Held(cached) => Some(cached),
@@ -71,6 +68,7 @@ impl Promises {
         }
     }
 
+    /// Caches a promise, unless the key's promise was revoked since it was last taken.
     pub(super) fn insert(&self, key: &IndexKey, cached: CachedPromise) {
         let mut cache = self.cache.lock();
         if !matches!(cache.peek(key), Some(Entry::Revoked)) {
@@ -78,8 +76,9 @@ impl Promises {
         }
     }
 
-    /// Call this when an owner has promised a higher ballot. The majority may go on accepting, but
-    /// that owner would miss every write until a first round raises the ballot.
+    /// Forces a first round for the key's next proposal. Call this when an owner has promised a
+    /// higher ballot. The majority may go on accepting, but that owner would miss every write until
+    /// a first round raises the ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, Entry::Revoked);
     }
@@ -97,7 +96,7 @@ impl Promises {
     }
 
     /// Records whether an owner cast any of the votes in a message.
-    pub(super) fn note_voter(&self, voter: NodeId, has_voted: bool) {
+    pub(super) fn record_voter(&self, voter: NodeId, has_voted: bool) {
         let mut failing = self.failing_voters.lock();
         failing.retain(|owner| *owner != voter);
         if !has_voted {
@@ -105,7 +104,7 @@ impl Promises {
         }
     }
 
-    /// The owners on whose promises a proposal should not count.
+    /// Returns the owners on whose promises a proposal should not count.
     pub(super) fn failing_voters(&self) -> Owners {
         self.failing_voters.lock().clone()
     }

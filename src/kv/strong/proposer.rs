@@ -8,9 +8,11 @@ use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::batcher::{Heard, Letter, Reply};
+use super::batcher::{OwnerVote, VoteReply, VoteRequest};
 use super::promises::CachedPromise;
-use super::{CHECK_EVERY, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, orphans, rules_of};
+use super::{
+    CHECK_INTERVAL, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, orphans, rules_of,
+};
 use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
@@ -30,31 +32,34 @@ use ringfort_proto::message::WireKey;
 use ringfort_proto::queue;
 use ringfort_runtime::worker;
 
-/// Requests that wait for one key. Further ones are refused.
+/// The most requests that may wait for one key. Further ones are refused.
 const WAITING_MAX: usize = 4096;
 /// The shortest pause between two read-only proposals.
-const REST: Duration = Duration::from_millis(5);
+const READ_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-pub(super) enum Mail {
-    Push(Box<Push>),
-    Reply(Reply),
+/// A message for the queue of a key, or for a read in one round.
+pub(super) enum ProposerMessage {
+    Request(Box<NewRequest>),
+    VoteReply(VoteReply),
 }
 
-pub(super) struct Push {
+pub(super) struct NewRequest {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
-    /// The request must not be handed over.
-    pub(super) stays: bool,
+    /// Whether this node must propose the request itself, and not hand it over.
+    pub(super) must_stay_local: bool,
 }
 
-impl Push {
+impl NewRequest {
+    /// Fails the request because its queue is full. If it was proposed before, its outcome is
+    /// unknown.
     fn refuse(self) {
         let end = if self.request.is_untried() {
             End::Failed
         } else {
             End::Unknown
         };
-        let _client_gone = self.ticket.tell.send(Ending::Decided(Decided {
+        let _client_gone = self.ticket.sender.send(RequestResult::Decided(Decided {
             end,
             accepted_by: Vec::new(),
             was_crowded: true,
@@ -62,20 +67,22 @@ impl Push {
     }
 }
 
+/// Identifies the caller that waits for a request.
 pub(super) struct Ticket {
-    pub(super) tell: oneshot::Sender<Ending>,
+    pub(super) sender: oneshot::Sender<RequestResult>,
     pub(super) began: SteadyTime,
-    pub(super) writes: bool,
+    pub(super) is_write: bool,
 }
 
-pub(super) enum Ending {
+pub(super) enum RequestResult {
     Decided(Decided),
+    /// The caller must send the request to this node, which is the key's first owner.
     HandOver(NodeId, Box<Request>),
 }
 
-/// What all messages of one proposal share.
+/// The state that all messages of one proposal share.
 #[derive(Default)]
-struct Basis {
+struct ProposalState {
     epoch: u64,
     floor: u64,
     /// This node's cell, if it has accepted a state.
@@ -85,90 +92,93 @@ struct Basis {
     began: SteadyTime,
     only_reads: bool,
     is_ungrouped_job: bool,
-    /// What to cache if the proposal is chosen.
+    /// The promise to cache if the proposal is chosen.
     promise: Option<CachedPromise>,
 }
 
-struct Queue {
+struct KeyQueue {
     strong: Arc<Strong>,
     key: IndexKey,
     core: Proposer<Ticket>,
-    mailbox: mpsc::Receiver<Mail>,
-    back: mpsc::Sender<Mail>,
-    basis: Basis,
-    /// The core waits for a start.
-    is_due: bool,
+    mailbox: mpsc::Receiver<ProposerMessage>,
+    reply_to: mpsc::Sender<ProposerMessage>,
+    proposal: ProposalState,
+    /// Whether the core waits for the next proposal to start.
+    needs_start: bool,
     /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep
     /// each other in doubt.
-    rests_until: SteadyTime,
+    reads_paused_until: SteadyTime,
     /// How many of the waiting requests are writes.
-    writes: usize,
+    waiting_writes: usize,
+    /// Whether a request has ever found another one waiting in this queue.
     was_crowded: bool,
-    /// Owners whose last answer was a failure.
+    /// The owners whose last vote was a failure.
     failing: Owners,
-    /// The highest view of an owner that found a proposal outdated.
-    ahead: u64,
+    /// The highest view index of an owner that found a proposal outdated.
+    newest_view: u64,
 }
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
-pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
+pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
     let mut queues = strong.queues.lock();
-    let mut mail = Mail::Push(Box::new(push));
+    let mut message = ProposerMessage::Request(Box::new(request));
     if let Some(queue) = queues.get(key) {
-        match queue.try_send(mail) {
-            Err(TrySendError::Closed(returned)) => mail = returned,
-            Err(TrySendError::Full(Mail::Push(push))) => return push.refuse(),
+        match queue.try_send(message) {
+            Err(TrySendError::Closed(returned)) => message = returned,
+            Err(TrySendError::Full(ProposerMessage::Request(request))) => return request.refuse(),
             Ok(()) | Err(TrySendError::Full(_)) => return,
         }
     }
-    let (back, mailbox) = mpsc::channel(WAITING_MAX);
-    let _receiver_is_here = back.try_send(mail);
-    queues.insert(key.clone(), back.clone());
+
+    let (reply_to, mailbox) = mpsc::channel(WAITING_MAX);
+    let _cannot_fail = reply_to.try_send(message);
+    queues.insert(key.clone(), reply_to.clone());
     drop(queues);
-    let core = Default::default();
-    let basis = Default::default();
-    let failing = Default::default();
-    let strong = Arc::clone(strong);
-    let key = key.clone();
-    let queue = Queue {
-        strong,
-        key,
-        core,
+
+    let queue = KeyQueue {
+        strong: Arc::clone(strong),
+        key: key.clone(),
+        core: Proposer::default(),
         mailbox,
-        back,
-        basis,
-        is_due: false,
-        rests_until: SteadyTime::ZERO,
-        writes: 0,
+        reply_to,
+        proposal: ProposalState::default(),
+        needs_start: false,
+        reads_paused_until: SteadyTime::ZERO,
+        waiting_writes: 0,
         was_crowded: false,
-        failing,
-        ahead: 0,
+        failing: Owners::default(),
+        newest_view: 0,
     };
     worker::spawn_for_request("proposer", queue.run());
 }
 
-impl Queue {
+impl KeyQueue {
     async fn run(mut self) {
         let mut timer = Timer::default();
         loop {
-            while let Ok(mail) = self.mailbox.try_recv() {
-                self.handle(mail);
+            while let Ok(message) = self.mailbox.try_recv() {
+                self.handle(message);
             }
-            self.handle_time();
+            self.handle_timeout();
             self.perform();
+
             let Some(mut until) = self.core.poll_timeout().map(SteadyTime::from_millis) else {
                 if self.close() {
                     return;
                 }
                 continue;
             };
-            if self.is_due && self.writes == 0 && SteadyTime::now() < self.rests_until {
-                until = until.min(self.rests_until);
-            } else if self.is_due {
-                if self.ahead > 0 {
+
+            if self.needs_start
+                && self.waiting_writes == 0
+                && SteadyTime::now() < self.reads_paused_until
+            {
+                until = until.min(self.reads_paused_until);
+            } else if self.needs_start {
+                if self.newest_view > 0 {
                     Box::pin(self.strong.control.wait_for_index(
-                        std::mem::take(&mut self.ahead),
-                        SteadyTime::now() + CHECK_EVERY,
+                        std::mem::take(&mut self.newest_view),
+                        SteadyTime::now() + CHECK_INTERVAL,
                     ))
                     .await;
                 }
@@ -178,16 +188,17 @@ impl Queue {
                 }
                 continue;
             }
+
             tokio::select! {
                 biased;
-                Some(mail) = self.mailbox.recv() => self.handle(mail),
+                Some(message) = self.mailbox.recv() => self.handle(message),
                 () = timer.until(until) => {}
             }
         }
     }
 
-    /// Removes the queue if its mailbox is empty. Requests are sent under the same lock, so none is
-    /// lost.
+    /// Removes the queue if its mailbox is empty, and returns whether it did. Requests are sent
+    /// under the same lock, so none is lost.
     fn close(&self) -> bool {
         let mut queues = self.strong.queues.lock();
         let is_idle = self.mailbox.is_empty();
@@ -197,69 +208,72 @@ impl Queue {
         is_idle
     }
 
-    fn handle(&mut self, mail: Mail) {
-        match mail {
-            Mail::Push(push) if self.core.waiting() >= WAITING_MAX => push.refuse(),
-            Mail::Push(push) => {
-                let Push {
+    fn handle(&mut self, message: ProposerMessage) {
+        match message {
+            ProposerMessage::Request(new_request) if self.core.waiting() >= WAITING_MAX => {
+                new_request.refuse()
+            }
+            ProposerMessage::Request(new_request) => {
+                let NewRequest {
                     ticket,
                     request,
-                    stays,
-                } = *push;
+                    must_stay_local,
+                } = *new_request;
                 self.was_crowded |= self.core.waiting() > 0;
-                self.writes += usize::from(ticket.writes);
-                // A request that returns from a silent owner still gets time for a few tries here.
+                self.waiting_writes += usize::from(ticket.is_write);
+
+                // A request that returns from a silent owner still gets time for a few attempts on
+                // this node.
                 let deadline =
-                    (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_EVERY);
-                if !stays && self.strong.is_contended(&self.key) {
+                    (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_INTERVAL);
+                if !must_stay_local && self.strong.is_contended(&self.key) {
                     self.hand_over(ticket, request, deadline);
                 } else {
-                    self.core.push(ticket, request, deadline.as_millis(), stays);
+                    self.core
+                        .push(ticket, request, deadline.as_millis(), must_stay_local);
                 }
             }
-            Mail::Reply(reply) => self.hear(reply),
+            ProposerMessage::VoteReply(reply) => self.handle_reply(reply),
         }
-        // A competing proposer must be noted before the next request is taken.
+
+        // Perform the effects now, so that a competing proposer is recorded before the next request
+        // is handled.
         self.perform();
     }
 
-    fn hear(
-        &mut self,
-        Reply {
-            from,
-            ballot,
-            heard,
-        }: Reply,
-    ) {
+    fn handle_reply(&mut self, VoteReply { from, ballot, vote }: VoteReply) {
         self.failing.retain(|owner| *owner != from);
-        let input = match heard {
-            Heard::Holds(Some(object)) => Input::Promised(object),
-            Heard::Accepted => {
-                self.basis
-                    .accepted_by
-                    .extend((self.basis.ballot == Some(ballot)).then_some(from));
+        let input = match vote {
+            OwnerVote::Holds(Some(object)) => Input::Promised(object),
+            OwnerVote::Accepted => {
+                if self.proposal.ballot == Some(ballot) {
+                    self.proposal.accepted_by.push(from);
+                }
                 Input::Accepted
             }
-            Heard::Rejected(stamp) => {
+            OwnerVote::Rejected(stamp) => {
                 count(&self.strong.counts.rejections);
                 Input::Rejected(stamp)
             }
-            Heard::Outdated { view, floor } => {
-                self.ahead = self.ahead.max(view);
+            OwnerVote::Outdated { view, floor } => {
+                self.newest_view = self.newest_view.max(view);
                 self.strong.store.raise_floor(self.key.partition(), floor);
                 Input::Outdated
             }
-            Heard::Silent => Input::Failed,
-            Heard::Holds(None) | Heard::Failed => {
+            OwnerVote::Silent => Input::Failed,
+            OwnerVote::Holds(None) | OwnerVote::Failed => {
                 self.failing.push(from);
                 Input::Failed
             }
         };
+
         self.core
             .handle(from, ballot, input, SteadyTime::now().as_millis());
     }
 
-    fn handle_time(&mut self) {
+    /// Passes an elapsed timeout to the core. While a majority is reachable, it first extends the
+    /// deadlines of the requests and of the round.
+    fn handle_timeout(&mut self) {
         let now = SteadyTime::now();
         if self
             .core
@@ -268,20 +282,21 @@ impl Queue {
         {
             return;
         }
+
         if self.strong.reaches_majority(&self.key, &self.failing) {
-            let later = |it: &Ticket| {
-                if it.tell.is_closed() {
+            let extended_deadline = |ticket: &Ticket| {
+                if ticket.sender.is_closed() {
                     0
                 } else {
-                    (now + CHECK_EVERY)
-                        .min(it.began + SLOW_MAJORITY_WAIT)
+                    (now + CHECK_INTERVAL)
+                        .min(ticket.began + SLOW_MAJORITY_WAIT)
                         .as_millis()
                 }
             };
-            self.core.postpone(now.as_millis(), later);
+            self.core.postpone(now.as_millis(), extended_deadline);
             self.core.prolong_round(
-                (now + CHECK_EVERY)
-                    .min(self.basis.began + 2 * ANSWER_BUDGET)
+                (now + CHECK_INTERVAL)
+                    .min(self.proposal.began + 2 * ANSWER_BUDGET)
                     .as_millis(),
             );
         }
@@ -296,19 +311,20 @@ impl Queue {
         self.core.handle_timeout(now.as_millis());
     }
 
-    /// None if the bucket is gone.
+    /// Starts the next proposal. Returns `None` if the bucket is gone.
     fn start(&mut self) -> Option<()> {
         let Strong {
             store,
             control,
             cluster,
-            dots,
+            last_dot,
             counts,
             ..
         } = &*self.strong;
         let view = control.view();
         let (rules, epoch) = rules_of(&view, &self.key)?;
         let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
+
         let around = Surroundings {
             sink: view
                 .logs
@@ -329,13 +345,14 @@ impl Queue {
         let (promised, accepted) = cell::ballots(own.as_deref());
         let actor = store.actor();
         let memory = mint::memory();
+
         let start = Start {
             chosen: self.redeem_promise(&rules, own.as_deref(), actor, (epoch, floor)),
             rules,
             around,
             dot: Dot {
                 actor,
-                counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
+                counter: last_dot.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
             },
             wall_ms: cluster.stamp_ms(),
             above: store
@@ -350,19 +367,20 @@ impl Queue {
         };
 
         count(&counts.proposals);
-        let known = own.filter(|_| accepted != Ballot::ZERO);
+        let known = if accepted == Ballot::ZERO { None } else { own };
         // The core advances `memory` by the time since this instant.
         let began = SteadyTime::from_millis(memory.now_ms);
-        self.basis = Basis {
+        self.proposal = ProposalState {
             epoch,
             floor,
             known,
             began,
-            only_reads: self.writes == 0,
+            only_reads: self.waiting_writes == 0,
             is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
-            ..Basis::default()
+            ..ProposalState::default()
         };
-        self.is_due = false;
+
+        self.needs_start = false;
         self.core.start(start, began.as_millis());
         Some(())
     }
@@ -374,7 +392,7 @@ impl Queue {
         rules: &Rules,
         own: Option<&Object>,
         actor: Actor,
-        basis: (u64, u64),
+        epoch_and_floor: (u64, u64),
     ) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
         // Without a majority, a first round fails with no effect, but an accept leaves the outcome
@@ -391,32 +409,33 @@ impl Queue {
             Some((encoded, _)) => promise.redeem(
                 Some(&Object::decode(&self.key, &encoded).ok()?),
                 actor,
-                basis,
+                epoch_and_floor,
             ),
-            None => promise.redeem(own, actor, basis),
+            None => promise.redeem(own, actor, epoch_and_floor),
         }
     }
 
+    /// Builds the promise to cache if this proposal is chosen.
     fn promise_for(
         &self,
         owners: &Owners,
         ballot: Ballot,
         proposal: &Object,
     ) -> Option<CachedPromise> {
-        let Basis {
+        let ProposalState {
             epoch,
             floor,
             is_ungrouped_job,
             ..
-        } = self.basis;
+        } = self.proposal;
         // The key of a finished job is not written again, and would only displace others.
         if is_ungrouped_job && cell::value(proposal).is_none() {
             return None;
         }
 
         let is_owner = owners.contains(&self.strong.cluster.who.node);
-        // The key remembers the proposals of rivals for longer than this. After that, a retry could
-        // not tell that a rejected proposal had no effect.
+        // The cached cell expires before the key forgets competing proposals. After that, a retry
+        // could not determine that a rejected proposal had no effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),
@@ -436,11 +455,11 @@ impl Queue {
     fn perform(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                Effect::Start => self.is_due = true,
+                Effect::Start => self.needs_start = true,
                 Effect::Prepare { to, ballot } => {
                     count(&self.strong.counts.prepares);
                     let known = self
-                        .basis
+                        .proposal
                         .known
                         .as_deref()
                         .map(|own| cell::ballots(Some(own)).1);
@@ -451,11 +470,15 @@ impl Queue {
                     ballot,
                     proposal,
                 } => {
-                    self.basis.promise = self.promise_for(&to, ballot, &proposal);
+                    self.proposal.promise = self.promise_for(&to, ballot, &proposal);
                     self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)));
                 }
                 Effect::Chosen(ballot) => {
-                    match self.basis.promise.take_if(|it| it.promise.ballot == ballot) {
+                    match self
+                        .proposal
+                        .promise
+                        .take_if(|cached| cached.promise.ballot == ballot)
+                    {
                         Some(promise) => self.strong.promises.insert(&self.key, promise),
                         None => self.strong.promises.remove(&self.key),
                     }
@@ -465,7 +488,7 @@ impl Queue {
                     request,
                     deadline_ms,
                 } => {
-                    self.strong.note_rival(&self.key);
+                    self.strong.mark_contended(&self.key);
                     self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));
                 }
                 Effect::End(ticket, end) => self.end(ticket, end),
@@ -474,45 +497,47 @@ impl Queue {
     }
 
     fn send(&mut self, to: Owners, ballot: Ballot, step: Step) {
-        self.basis.ballot = Some(ballot);
-        let Basis { epoch, floor, .. } = self.basis;
-        let question = Question {
+        self.proposal.ballot = Some(ballot);
+        let ProposalState { epoch, floor, .. } = self.proposal;
+
+        let body = Question {
             key: WireKey::from(&self.key),
             epoch,
             floor,
             step,
         };
-        self.strong.batcher.send(Letter {
+        self.strong.batcher.send(VoteRequest {
             to,
-            question,
+            body,
             ballot,
-            known: self.basis.known.take(),
-            back: self.back.clone(),
+            known: self.proposal.known.take(),
+            reply_to: self.reply_to.clone(),
         });
     }
 
     fn hand_over(&mut self, ticket: Ticket, request: Request, deadline: SteadyTime) {
         match self.strong.first_owner(&self.key) {
-            Some(first) => self.tell(ticket, Ending::HandOver(first, Box::new(request))),
+            Some(first) => self.respond(ticket, RequestResult::HandOver(first, Box::new(request))),
             None => self.core.push(ticket, request, deadline.as_millis(), true),
         }
     }
 
     fn end(&mut self, ticket: Ticket, end: End) {
-        if self.basis.only_reads {
+        if self.proposal.only_reads {
             let now = SteadyTime::now();
-            self.rests_until = now + (2 * now.since(self.basis.began)).clamp(REST, CHECK_EVERY);
+            self.reads_paused_until =
+                now + (2 * now.since(self.proposal.began)).clamp(READ_PAUSE_MIN, CHECK_INTERVAL);
         }
         let decided = Decided {
             end,
-            accepted_by: self.basis.accepted_by.clone(),
+            accepted_by: self.proposal.accepted_by.clone(),
             was_crowded: self.was_crowded,
         };
-        self.tell(ticket, Ending::Decided(decided));
+        self.respond(ticket, RequestResult::Decided(decided));
     }
 
-    fn tell(&mut self, ticket: Ticket, ending: Ending) {
-        self.writes -= usize::from(ticket.writes);
-        let _client_gone = ticket.tell.send(ending);
+    fn respond(&mut self, ticket: Ticket, result: RequestResult) {
+        self.waiting_writes -= usize::from(ticket.is_write);
+        let _client_gone = ticket.sender.send(result);
     }
 }

@@ -23,7 +23,7 @@ impl Verifier {
         as_authority
             .roots
             .iter()
-            .any(|it| it.name_constraints.is_none() && self.authorities.roots.contains(it))
+            .any(|root| root.name_constraints.is_none() && self.authorities.roots.contains(root))
     }
 }
 
@@ -44,8 +44,8 @@ impl ServerCertVerifier for Verifier {
             now,
             self.algorithms.all,
         ) {
-            // An expired certificate does not get here: webpki checks the validity period first,
-            // and reports a different error for it.
+            // An expired certificate does not match this arm: webpki checks the validity period
+            // first, and reports a different error for it.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.is_trusted_root(end_entity) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if chain.is_empty() => {
@@ -53,6 +53,7 @@ impl ServerCertVerifier for Verifier {
             }
             verified => verified?,
         }
+
         verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
     }
 

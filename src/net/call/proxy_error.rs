@@ -35,7 +35,7 @@ pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
     let mut parameters = lines("proxy-status").flat_map(|line| line.split(';').skip(1));
     let error = lines("x-squid-error")
         .next()
-        .or_else(|| parameters.find_map(|it| it.trim().strip_prefix("error=")))?;
+        .or_else(|| parameters.find_map(|parameter| parameter.trim().strip_prefix("error=")))?;
 
     let code = error
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')

@@ -26,11 +26,12 @@ pub struct Session {
 
 impl Session {
     pub async fn open(endpoint: Endpoint, stream: Box<dyn Stream>) -> Result<Self, String> {
+        let connection = Connection::open(stream)
+            .await
+            .map_err(|error| error.to_string())?;
         Ok(Self {
             endpoint,
-            connection: Connection::open(stream)
-                .await
-                .map_err(|error| error.to_string())?,
+            connection,
         })
     }
 
@@ -52,19 +53,18 @@ impl Session {
         let failed =
             |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
 
+        let host = endpoint
+            .uri
+            .authority()
+            .map_or("", |authority| authority.as_str());
         let request = Request::post(endpoint.uri.path())
-            .header(
-                header::HOST,
-                endpoint
-                    .uri
-                    .authority()
-                    .map_or("", |authority| authority.as_str()),
-            )
+            .header(header::HOST, host)
             .header(header::AUTHORIZATION, format!("Bearer {bearer}"))
             .header(header::CONTENT_TYPE, "application/octet-stream");
         let request = request
             .body(client::full_body(body))
             .map_err(|error| failed(&error))?;
+
         let response = timeout(
             idle_timeout + Duration::from_secs(upload_s),
             connection.send(request),
@@ -86,6 +86,7 @@ impl Session {
                 return Err(failed(&"the response is too large"));
             }
         }
+
         Ok(BufferedResponse {
             status: response.head.status,
             body: received,

@@ -28,7 +28,7 @@ pub(super) async fn open(
     let login = proxy
         .authorization
         .as_ref()
-        .map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
+        .map(|authorization| format!("Proxy-Authorization: {}\r\n", authorization.reveal()));
     let request = format!(
         "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: ringfort/{}\r\n{}\r\n",
         ringfort_base::release::own(),

@@ -1,4 +1,4 @@
-//! Classifies an incoming connection as a guest or an admitted node. Until then it is an
+//! Classifies an incoming connection as a lane, a guest or a crash sender. Until then it is an
 //! [`Arrival`], which can only perform the handshake. Arrivals are limited in number, duration and
 //! frame size.
 
@@ -16,9 +16,9 @@ use tokio_rustls::server::TlsStream;
 
 use crate::peer::count::Count;
 use crate::peer::crash_sender::CrashSender;
-use crate::peer::guest::UnauthenticatedPeer;
-use crate::peer::serve::Admitted;
-use crate::peer::stream::{Ended, Stream};
+use crate::peer::guest::Guest;
+use crate::peer::serve::AdmittedLane;
+use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{Shared, stream};
 use crate::tls;
@@ -28,44 +28,45 @@ use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// Limit on unidentified connections, including guests until their request arrives. When a whole
-/// site starts at once, each node opens four. Beyond the limit an old one is evicted: an honest
-/// caller needs only milliseconds.
+/// The limit on unidentified connections, including guests until their request arrives. When a
+/// whole site starts at once, each node opens four. Beyond the limit an old one is evicted, because
+/// an honest caller needs only milliseconds.
 pub(crate) const ARRIVALS_MAX: usize = 64;
 
-/// Pause after `accept` fails, for example for lack of file descriptors.
+/// The pause after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) type Incoming = Stream<TlsStream<TcpStream>>;
 
 /// The unidentified connections, oldest first.
 #[derive(Default)]
-pub(super) struct Arrivals(Mutex<Present>);
+pub(super) struct Arrivals(Mutex<ArrivalTable>);
 
 #[derive(Default)]
-struct Present {
-    last: u64,
-    running: BTreeMap<u64, Arriving>,
+struct ArrivalTable {
+    last_number: u64,
+    running: BTreeMap<u64, ArrivalEntry>,
 }
 
-struct Arriving {
+struct ArrivalEntry {
     from: IpAddr,
-    /// `None` until its task is spawned.
-    end: Option<AbortHandle>,
+    /// Aborts the connection's task. It is `None` until that task is spawned.
+    abort: Option<AbortHandle>,
 }
 
-impl Present {
+impl ArrivalTable {
     /// The oldest connection of the address that has the most, so that a flood evicts its own
     /// connections.
-    fn crowded_out(&self) -> Option<u64> {
+    fn eviction_candidate(&self) -> Option<u64> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
-        self.running
-            .values()
-            .for_each(|arriving| *counts.entry(arriving.from).or_default() += 1);
-        let most = counts.values().copied().max()?;
+        for arrival in self.running.values() {
+            *counts.entry(arrival.from).or_default() += 1;
+        }
+
+        let count_max = counts.values().copied().max()?;
         self.running
             .iter()
-            .find(|(_, arriving)| counts.get(&arriving.from) == Some(&most))
+            .find(|(_, arrival)| counts.get(&arrival.from) == Some(&count_max))
             .map(|(number, _)| *number)
     }
 }
@@ -77,42 +78,50 @@ pub(super) struct ArrivalPermit {
 }
 
 impl Arrivals {
-    fn lock(&self) -> MutexGuard<'_, Present> {
+    fn lock(&self) -> MutexGuard<'_, ArrivalTable> {
         self.0.lock()
     }
 }
 
 impl ArrivalPermit {
     /// Starts `task` with a slot, evicting another arrival if none is free.
-    fn give(shared: &Arc<Shared>, from: IpAddr, task: impl FnOnce(Self) -> JoinHandle<()>) {
-        let mut present = shared.arrivals.lock();
-        if present.running.len() >= ARRIVALS_MAX
-            && let Some(gone) = present
-                .crowded_out()
-                .and_then(|number| present.running.remove(&number))
+    fn spawn_with_slot(
+        shared: &Arc<Shared>,
+        from: IpAddr,
+        task: impl FnOnce(Self) -> JoinHandle<()>,
+    ) {
+        let mut table = shared.arrivals.lock();
+        if table.running.len() >= ARRIVALS_MAX
+            && let Some(number) = table.eviction_candidate()
+            && let Some(evicted) = table.running.remove(&number)
         {
-            if let Some(end) = gone.end {
-                end.abort();
+            if let Some(abort) = evicted.abort {
+                abort.abort();
             }
-            shared.counters.add(Count::CrowdedOut);
+            shared.counters.add(Count::ArrivalEvicted);
         }
-        present.last += 1;
-        let number = present.last;
-        present.running.insert(number, Arriving { from, end: None });
-        drop(present);
-        let running = task(Self {
+
+        table.last_number += 1;
+        let number = table.last_number;
+        table
+            .running
+            .insert(number, ArrivalEntry { from, abort: None });
+        drop(table);
+
+        let permit = Self {
             shared: Arc::clone(shared),
             number,
-        })
-        .abort_handle();
+        };
+        let abort = task(permit).abort_handle();
+
         // The task may have finished already.
-        if let Some(known) = shared.arrivals.lock().running.get_mut(&number) {
-            known.end = Some(running);
+        if let Some(entry) = shared.arrivals.lock().running.get_mut(&number) {
+            entry.abort = Some(abort);
         }
     }
 
     /// Releases the slot, so that the connection cannot be evicted.
-    pub(super) fn leave(self) {
+    pub(super) fn release(self) {
         drop(self);
     }
 }
@@ -123,16 +132,18 @@ impl Drop for ArrivalPermit {
     }
 }
 
+/// Accepts connections until the transport stops, and starts a handshake task for each.
 pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = shared.tasks.stopped() => return,
         };
+
         match accepted {
-            Ok((tcp, from)) => ArrivalPermit::give(&shared, from.ip(), |place| {
-                let arriving = arrive(Arc::clone(&shared), tcp, from, place);
-                shared.tasks.spawn("handshake of a peer", arriving)
+            Ok((tcp, from)) => ArrivalPermit::spawn_with_slot(&shared, from.ip(), |permit| {
+                let arrival = handle_connection(Arc::clone(&shared), tcp, from, permit);
+                shared.tasks.spawn("handshake of a peer", arrival)
             }),
             Err(error) => {
                 open_files::note(&error);
@@ -143,20 +154,28 @@ pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: ArrivalPermit) {
+/// Identifies the caller and serves it. One deadline covers the handshake and the single request of
+/// a guest or crash sender.
+async fn handle_connection(
+    shared: Arc<Shared>,
+    tcp: TcpStream,
+    from: SocketAddr,
+    permit: ArrivalPermit,
+) {
     let deadline = Instant::now() + shared.arrival_timeout;
-    let introduced = tokio::select! {
-        introduced = tokio::time::timeout_at(deadline, introduce(&shared, tcp, from)) => introduced,
+    let identified = tokio::select! {
+        identified = tokio::time::timeout_at(deadline, handshake(&shared, tcp, from)) => identified,
         () = shared.tasks.stopped() => return,
     };
-    match introduced {
+
+    match identified {
         Ok(Some(Caller::Peer(admitted))) => {
-            place.leave();
+            permit.release();
             admitted.start(&shared);
         }
-        Ok(Some(Caller::UnauthenticatedPeer(guest))) => {
+        Ok(Some(Caller::Guest(guest))) => {
             let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, guest.serve(&shared, place)) => served,
+                served = tokio::time::timeout_at(deadline, guest.serve(&shared, permit)) => served,
                 () = shared.tasks.stopped() => return,
             };
             if served.is_err() {
@@ -165,7 +184,7 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
         }
         Ok(Some(Caller::CrashSender(crash_sender))) => {
             let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, place)) => served,
+                served = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, permit)) => served,
                 () = shared.tasks.stopped() => return,
             };
             if served.is_err() {
@@ -173,14 +192,15 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
             }
         }
         Ok(None) => {}
-        Err(_late) => shared.counters.add(Count::ArrivalTimedOut),
+        Err(_elapsed) => shared.counters.add(Count::ArrivalTimedOut),
     }
 }
 
+/// A connection that has passed the handshake.
 enum Caller {
-    UnauthenticatedPeer(UnauthenticatedPeer),
+    Guest(Guest),
     CrashSender(CrashSender),
-    Peer(Admitted),
+    Peer(AdmittedLane),
 }
 
 /// A TLS connection before its Hello.
@@ -188,33 +208,35 @@ pub(super) struct Arrival {
     pub(super) stream: Incoming,
     pub(super) from: SocketAddr,
     /// The node named in the caller's certificate, if it presented one.
-    pub(super) certified: Option<NodeId>,
+    pub(super) certified_node: Option<NodeId>,
     proof: Proof,
 }
 
-async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Option<Caller> {
-    stream::tune(&tcp).ok()?;
-    let (stream, certified) = match shared.tls().accept(tcp).await {
+/// Performs the TLS handshake and exchanges Hellos. `None` if that fails or the caller is refused.
+async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Option<Caller> {
+    stream::configure_socket(&tcp).ok()?;
+    let (stream, certified_node) = match shared.tls().accept(tcp).await {
         Ok(accepted) => accepted,
         Err(error) => {
-            let bad = tls::is_bad_certificate(&error);
-            shared.counters.add(if bad {
+            let count = if tls::is_bad_certificate(&error) {
                 Count::BadCertificate
             } else {
                 Count::HandshakeFailed
-            });
+            };
+            shared.counters.add(count);
             tracing::debug!(%from, %error, "a caller at the peers' port did not get through the handshake");
             return None;
         }
     };
+
     let mut arrival = Arrival {
         proof: Proof::of(stream.get_ref().1),
         stream: Stream::new(stream),
         from,
-        certified,
+        certified_node,
     };
-    match arrival.hear().await {
-        Ok(hello) => arrival.judge(shared, hello).await,
+    match arrival.receive_hello().await {
+        Ok(hello) => arrival.respond_to_hello(shared, hello).await,
         // The caller uses another frame layout. It can still read the refusal, whose layout never
         // changes.
         Err((Count::FrameUnknown, _)) => {
@@ -235,48 +257,52 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
 }
 
 impl Arrival {
-    async fn hear(&mut self) -> Result<Hello, (Count, Ended)> {
+    async fn receive_hello(&mut self) -> Result<Hello, (Count, Disconnect)> {
         let frame = self
             .stream
             .reader
             .next()
             .await
             .map_err(|ended| match ended {
-                Ended::Frame(error) => (Count::from(error), ended),
-                Ended::Closed
-                | Ended::Io(_)
-                | Ended::Silent
-                | Ended::Replaced
-                | Ended::Unneeded => (Count::HandshakeFailed, ended),
+                Disconnect::Frame(error) => (Count::from(error), ended),
+                Disconnect::Closed
+                | Disconnect::Io(_)
+                | Disconnect::Silent
+                | Disconnect::Replaced
+                | Disconnect::Unneeded => (Count::HandshakeFailed, ended),
             })?;
+
         if frame.kind != Kind::Hello {
-            return Err((Count::BeforeHello, Ended::Frame(FrameError::Unexpected)));
+            return Err((
+                Count::BeforeHello,
+                Disconnect::Frame(FrameError::Unexpected),
+            ));
         }
-        Hello::decode(&frame.body).map_err(|error| (Count::from(error), Ended::Frame(error)))
+        Hello::decode(&frame.body).map_err(|error| (Count::from(error), Disconnect::Frame(error)))
+    }
+
+    /// Responds with this node's Hello if the caller is admitted, and otherwise with a refusal.
+    async fn respond_to_hello(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
+        let admission = match self.check_admission(shared, &hello) {
+            Ok(admission) => admission,
+            Err((count, reason, text)) => return self.refuse(shared, count, reason, text).await,
+        };
+
+        // Only a caller with a certificate learns this node's incarnation.
+        let incarnation = self.certified_node.and(shared.incarnation);
+        let response = Hello {
+            versions: shared.versions,
+            purpose: hello.purpose,
+            incarnation,
+        };
+        self.stream.send_hello(&response).await.ok()?;
+        Some(admission.into_caller(shared, self))
     }
 
     /// Checks identity, versions and purpose, in that order.
-    async fn judge(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
-        let (count, reason, text) = match self.find(shared, &hello) {
-            Ok(found) => {
-                let incarnation = self.certified.and(shared.incarnation);
-                let answer = Hello {
-                    versions: shared.versions,
-                    purpose: hello.purpose,
-                    incarnation,
-                };
-                self.stream.greet(&answer).await.ok()?;
-                return Some(found.caller(shared, self));
-            }
-            Err(refused) => refused,
-        };
-        self.refuse(shared, count, reason, text).await
-    }
-
-    fn find(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Found, (Count, Reason, String)> {
-        if let Some(node) = self
-            .certified
-            .filter(|_| !shared.inbox.has_its_key(&self.proof))
+    fn check_admission(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Admission, Rejection> {
+        if let Some(node) = self.certified_node
+            && !shared.inbox.is_key_trusted(&self.proof)
         {
             // A machine that was removed before it could be pinned must still learn that.
             return Err(match shared.inbox.removed(node) {
@@ -288,7 +314,8 @@ impl Arrival {
                 ),
             });
         }
-        if self.certified == Some(shared.node) {
+
+        if self.certified_node == Some(shared.node) {
             shared.inbox.twin(DuplicateNode::Called {
                 from: self.from.ip(),
             });
@@ -298,56 +325,22 @@ impl Arrival {
                 format!("this is machine {} already", shared.node),
             ));
         }
+
         if let Err(text) = shared.versions.agree(&hello.versions) {
             return Err((Count::VersionRefused, Reason::Versions, text));
         }
-        match (self.certified, hello.purpose) {
-            (None, Purpose::Join) => Ok(Found::UnauthenticatedPeer),
+
+        match (self.certified_node, hello.purpose) {
+            (None, Purpose::Join) => Ok(Admission::Guest),
             (None, _) => {
                 let text =
                     "without a certificate there is nothing to do here but to join".to_owned();
                 Err((Count::NotAuthenticated, Reason::Purpose, text))
             }
-            (Some(node), Purpose::Lane(lane)) => match shared.peer(node) {
-                Some(peer) if lane != Lane::Control && !peer.named.load(Ordering::Relaxed) => {
-                    Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node)))
-                }
-                Some(peer) if peer.out.of(lane).is_cut() => {
-                    Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
-                }
-                Some(peer) => {
-                    match shared.admit(&peer, hello.incarnation, Met::From(self.from.ip())) {
-                        Ok(()) => Ok(Found::Peer(peer, lane, hello.incarnation)),
-                        Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
-                    }
-                }
-                None if let Some(why) = shared.inbox.removed(node) => {
-                    Err((Count::NotAdmitted, Reason::Removed, why))
-                }
-                None if lane == Lane::Control && shared.inbox.may_speak(node) => {
-                    match shared.meet(node) {
-                        Some(peer) => Ok(Found::Peer(peer, lane, hello.incarnation)),
-                        None => Err((
-                            Count::NotAdmitted,
-                            Reason::Busy,
-                            "no room for another node".to_owned(),
-                        )),
-                    }
-                }
-                None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
-            },
-            // A crash sender has no incarnation and does not affect which one is current.
-            (Some(node), Purpose::CrashSender) => match shared.peer(node) {
-                Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
-                    Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
-                }
-                Some(peer) if peer.named.load(Ordering::Relaxed) => Ok(Found::CrashSender(node)),
-                Some(_) => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
-                None => match shared.inbox.removed(node) {
-                    Some(why) => Err((Count::NotAdmitted, Reason::Removed, why)),
-                    None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
-                },
-            },
+            (Some(node), Purpose::Lane(lane)) => {
+                self.check_lane(shared, node, lane, hello.incarnation)
+            }
+            (Some(node), Purpose::CrashSender) => check_crash_sender(shared, node),
             (Some(_), Purpose::Join | Purpose::Other) => {
                 let text = "a node with a certificate has joined already".to_owned();
                 Err((Count::FrameUnexpected, Reason::Purpose, text))
@@ -355,6 +348,44 @@ impl Arrival {
         }
     }
 
+    /// Decides whether the authenticated `node` may open `lane`.
+    fn check_lane(
+        &self,
+        shared: &Arc<Shared>,
+        node: NodeId,
+        lane: Lane,
+        incarnation: Option<Incarnation>,
+    ) -> Result<Admission, Rejection> {
+        match shared.peer(node) {
+            Some(peer) if lane != Lane::Control && !peer.is_member.load(Ordering::Relaxed) => {
+                Err(not_a_member(node))
+            }
+            Some(peer) if peer.out.of(lane).is_cut() => {
+                Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
+            }
+            Some(peer) => match shared.admit(&peer, incarnation, Met::From(self.from.ip())) {
+                Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
+                Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
+            },
+            None if let Some(why) = shared.inbox.removed(node) => {
+                Err((Count::NotAdmitted, Reason::Removed, why))
+            }
+            // The local member list may be stale, and its updates arrive on the control lane.
+            None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
+                match shared.add_non_member(node) {
+                    Some(peer) => Ok(Admission::Peer(peer, lane, incarnation)),
+                    None => Err((
+                        Count::NotAdmitted,
+                        Reason::Busy,
+                        "no room for another node".to_owned(),
+                    )),
+                }
+            }
+            None => Err(not_a_member(node)),
+        }
+    }
+
+    /// Counts and sends a refusal. It always returns `None`.
     async fn refuse<T>(
         self,
         shared: &Shared,
@@ -363,37 +394,56 @@ impl Arrival {
         text: String,
     ) -> Option<T> {
         shared.counters.add(count);
-        tracing::debug!(from = %self.from, node = self.certified.map(|node| node.0), text, "a caller was refused");
-        self.stream
-            .refuse(&Refusal {
-                versions: shared.versions,
-                reason,
-                text,
-            })
-            .await;
+        tracing::debug!(from = %self.from, node = self.certified_node.map(|node| node.0), text, "a caller was refused");
+
+        let refusal = Refusal {
+            versions: shared.versions,
+            reason,
+            text,
+        };
+        self.stream.refuse(&refusal).await;
         None
     }
 }
 
-fn not_known(node: NodeId) -> String {
-    format!("machine {node} is not known as a member here")
+/// Decides whether the authenticated `node` may deliver a crash report. A crash sender has no
+/// incarnation and does not affect which one is current.
+fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
+    match shared.peer(node) {
+        Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
+            Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
+        }
+        Some(peer) if peer.is_member.load(Ordering::Relaxed) => Ok(Admission::CrashSender(node)),
+        Some(_) => Err(not_a_member(node)),
+        None => match shared.inbox.removed(node) {
+            Some(why) => Err((Count::NotAdmitted, Reason::Removed, why)),
+            None => Err(not_a_member(node)),
+        },
+    }
 }
 
-enum Found {
-    UnauthenticatedPeer,
+fn not_a_member(node: NodeId) -> Rejection {
+    let text = format!("machine {node} is not known as a member here");
+    (Count::NotAdmitted, Reason::NotAdmitted, text)
+}
+
+/// The counter to increment for a refused caller, and the reason and text of its refusal.
+type Rejection = (Count, Reason, String);
+
+/// The role in which a caller is admitted.
+enum Admission {
+    Guest,
     CrashSender(NodeId),
     Peer(Arc<super::Peer>, Lane, Option<Incarnation>),
 }
 
-impl Found {
-    fn caller(self, shared: &Arc<Shared>, arrival: Arrival) -> Caller {
+impl Admission {
+    fn into_caller(self, shared: &Arc<Shared>, arrival: Arrival) -> Caller {
         match self {
-            Self::UnauthenticatedPeer => {
-                Caller::UnauthenticatedPeer(UnauthenticatedPeer::new(arrival.stream, arrival.from))
-            }
+            Self::Guest => Caller::Guest(Guest::new(arrival.stream, arrival.from)),
             Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
             Self::Peer(peer, lane, incarnation) => {
-                Caller::Peer(Admitted::new(shared, peer, lane, incarnation, arrival))
+                Caller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, arrival))
             }
         }
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::wire::FrameError;
 
+/// The events that the transport counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Count {
     HandshakeFailed,
@@ -11,13 +12,13 @@ pub enum Count {
     /// Callers that were too slow to identify themselves or to finish their single request.
     ArrivalTimedOut,
     /// Unidentified callers evicted to make room for others.
-    CrowdedOut,
+    ArrivalEvicted,
     BeforeHello,
     /// Callers without a certificate that tried anything but joining.
     NotAuthenticated,
     /// Callers with incompatible versions or features.
     VersionRefused,
-    /// Nodes that are not members according to this node.
+    /// Callers that this node does not know as members, or that it cannot admit at the moment.
     NotAdmitted,
     /// Callers with this node's id.
     SameNode,
@@ -30,17 +31,18 @@ pub enum Count {
     /// Frames of an unknown layout or kind.
     FrameUnknown,
     FrameTruncated,
-    FrameSpoilt,
+    /// Frames that are empty, too short or malformed, or whose checksum is wrong.
+    FrameCorrupt,
     /// Frames of a kind that is not allowed at that point.
     FrameUnexpected,
-    GuestAnswered,
+    GuestServed,
     /// Guests and crash senders refused because too many were being served.
     GuestBusy,
     /// Requests refused because too many were running.
-    QuestionBusy,
+    RequestBusy,
     HandlerFailed,
     /// Responses whose caller had given up.
-    AnswerLate,
+    ResponseLate,
     CallTimedOut,
     /// Gossip frames dropped to make room for newer ones.
     GossipDropped,
@@ -48,7 +50,7 @@ pub enum Count {
     /// Outgoing connections established.
     Connected,
     /// Connections in either direction that were silent for too long.
-    FellSilent,
+    IdleTimedOut,
 }
 
 impl Count {
@@ -57,7 +59,7 @@ impl Count {
         (Self::HandshakeFailed, "handshake_failed"),
         (Self::BadCertificate, "bad_certificate"),
         (Self::ArrivalTimedOut, "arrival_timed_out"),
-        (Self::CrowdedOut, "crowded_out"),
+        (Self::ArrivalEvicted, "crowded_out"),
         (Self::BeforeHello, "before_hello"),
         (Self::NotAuthenticated, "not_authenticated"),
         (Self::VersionRefused, "version_refused"),
@@ -69,18 +71,18 @@ impl Count {
         (Self::FrameTooLong, "frame_too_long"),
         (Self::FrameUnknown, "frame_unknown"),
         (Self::FrameTruncated, "frame_truncated"),
-        (Self::FrameSpoilt, "frame_spoilt"),
+        (Self::FrameCorrupt, "frame_spoilt"),
         (Self::FrameUnexpected, "frame_unexpected"),
-        (Self::GuestAnswered, "guest_answered"),
+        (Self::GuestServed, "guest_answered"),
         (Self::GuestBusy, "guest_busy"),
-        (Self::QuestionBusy, "question_busy"),
+        (Self::RequestBusy, "question_busy"),
         (Self::HandlerFailed, "handler_failed"),
-        (Self::AnswerLate, "answer_late"),
+        (Self::ResponseLate, "answer_late"),
         (Self::CallTimedOut, "call_timed_out"),
         (Self::GossipDropped, "gossip_dropped"),
         (Self::QueueFull, "queue_full"),
         (Self::Connected, "connected"),
-        (Self::FellSilent, "fell_silent"),
+        (Self::IdleTimedOut, "fell_silent"),
     ];
 }
 
@@ -91,14 +93,14 @@ impl From<FrameError> for Count {
             FrameError::UnknownVersion(_) | FrameError::UnknownKind(_) => Self::FrameUnknown,
             FrameError::Truncated => Self::FrameTruncated,
             FrameError::Empty | FrameError::TooShort | FrameError::Checksum | FrameError::Hello => {
-                Self::FrameSpoilt
+                Self::FrameCorrupt
             }
             FrameError::Unexpected => Self::FrameUnexpected,
         }
     }
 }
 
-/// Totals since the start.
+/// The total of each [`Count`] since the transport started.
 #[derive(Debug)]
 pub struct Counters([AtomicU64; Count::ALL.len()]);
 

@@ -1,5 +1,5 @@
-//! A crash sender connection delivers one crash report from a process without a store. It shows the
-//! node's certificate, but is not a lane and does not count as a run of the node.
+//! A crash sender connection delivers one crash report from a process without a store. It presents
+//! the node's certificate, but is not a lane and does not count as an incarnation of the node.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use tokio::net::TcpStream;
 
 use crate::peer::arrive::{ArrivalPermit, Incoming};
 use crate::peer::count::Count;
-use crate::peer::stream::{Ended, Stream};
+use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
 use crate::resolve;
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::wire::{FrameError, Kind, Silence};
+use crate::wire::{FrameError, Kind, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
@@ -29,41 +29,49 @@ impl CrashSender {
         Self { stream, node }
     }
 
-    /// Answers the single request. If there are too many crash senders, replies busy without
-    /// reading it.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
-        let Ok(turn) = shared.crash_senders.try_acquire() else {
+    /// Receives the single request and responds to it. If there are too many crash senders, it
+    /// responds with `Busy` without reading the request.
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival: ArrivalPermit) {
+        let Ok(permit) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _gone = self
+            let _ignored = self
                 .stream
-                .say(Kind::Unanswered, 1, &Silence::Busy.encode())
+                .send(Kind::NoResponse, 1, &NoResponseReason::Busy.encode())
                 .await;
             return self.stream.close().await;
         };
-        place.leave();
+        arrival.release();
+
         // Large frames are safe here: the caller is authenticated and concurrency is limited.
         self.stream.reader.trust();
         let frame = match self.stream.reader.next().await {
-            Ok(frame) if frame.kind == Kind::Question => frame,
+            Ok(frame) if frame.kind == Kind::Request => frame,
             Ok(_) => return shared.counters.add(Count::FrameUnexpected),
-            Err(ended) => return shared.count_end(&ended),
+            Err(ended) => return shared.count_disconnect(&ended),
         };
+
         let node = self.node;
-        let question = frame.body;
-        let answering = AssertUnwindSafe(async { shared.inbox.crash_sender(node, question).await })
+        let request = frame.body;
+        let handler = AssertUnwindSafe(async { shared.inbox.crash_sender(node, request).await })
             .catch_unwind();
-        let said = match answering.await {
-            Ok(answer) => self.stream.say(Kind::Answer, frame.id, &answer).await,
+        let sent = match handler.await {
+            Ok(response) => self.stream.send(Kind::Response, frame.id, &response).await,
             Err(_panic) => {
                 shared.counters.add(Count::HandlerFailed);
                 self.stream
-                    .say(Kind::Unanswered, frame.id, &Silence::Failed.encode())
+                    .send(
+                        Kind::NoResponse,
+                        frame.id,
+                        &NoResponseReason::Failed.encode(),
+                    )
                     .await
             }
         };
-        drop(turn);
-        if said.is_ok() {
-            let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
+
+        // Release the permit first, because the caller may be slow to close.
+        drop(permit);
+        if sent.is_ok() {
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
 }
@@ -75,52 +83,54 @@ pub async fn ask(
     to: NodeId,
     address: &str,
     body: &[u8],
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Vec<u8>, String> {
-    let asked = tokio::time::timeout(within, ask_there(identity, to, address, body)).await;
-    asked.unwrap_or_else(|_late| Err("no answer in time".to_owned()))
+    let result = tokio::time::timeout(timeout, send_request(identity, to, address, body)).await;
+    result.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()))
 }
 
-async fn ask_there(
+async fn send_request(
     identity: &PeerIdentity,
     to: NodeId,
     address: &str,
     body: &[u8],
 ) -> Result<Vec<u8>, String> {
-    let words = |error: std::io::Error| error.to_string();
+    let describe = |error: std::io::Error| error.to_string();
     let tls = PeerTls::new(identity).map_err(|error| error.to_string())?;
-    let place = address
+
+    let host_port = address
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = place.ok_or("is not written as host:port")?;
-    let found = resolve::resolve(host, port)
+    let (host, port) = host_port.ok_or("is not written as host:port")?;
+    let addresses = resolve::resolve(host, port)
         .await
         .map_err(|error| error.to_string())?;
-    let mut last = "has no address".to_owned();
-    for place in found {
-        let tcp = match TcpStream::connect(place).await {
+
+    let mut last_error = "has no address".to_owned();
+    for socket_address in addresses {
+        let tcp = match TcpStream::connect(socket_address).await {
             Ok(tcp) => tcp,
             Err(error) => {
-                last = words(error);
+                last_error = describe(error);
                 continue;
             }
         };
-        stream::tune(&tcp).map_err(words)?;
-        let mut stream = Stream::new(tls.dial(tcp, to).await.map_err(words)?);
-        let (kind, answer) = converse(&mut stream, body)
+
+        stream::configure_socket(&tcp).map_err(describe)?;
+        let mut stream = Stream::new(tls.dial(tcp, to).await.map_err(describe)?);
+        let (kind, response) = exchange_frames(&mut stream, body)
             .await
             .map_err(|ended| ended.to_string())?;
-        let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
+        let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
+
         return match kind {
-            Kind::Answer => Ok(answer),
-            Kind::Refusal => {
-                Err(Refusal::decode(&answer)
-                    .map_or_else(|error| error.to_string(), |said| said.text))
-            }
-            Kind::Unanswered
+            Kind::Response => Ok(response),
+            Kind::Refusal => Err(Refusal::decode(&response)
+                .map_or_else(|error| error.to_string(), |refusal| refusal.text)),
+            Kind::NoResponse
             | Kind::Hello
             | Kind::Message
-            | Kind::Question
+            | Kind::Request
             | Kind::Ping
             | Kind::Pong
             | Kind::Part => {
@@ -128,30 +138,31 @@ async fn ask_there(
             }
         };
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
-async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
+async fn exchange_frames<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],
-) -> Result<(Kind, Vec<u8>), Ended> {
+) -> Result<(Kind, Vec<u8>), Disconnect> {
     stream.reader.trust();
-    stream
-        .greet(&Hello {
-            versions: VERSIONS,
-            purpose: Purpose::CrashSender,
-            incarnation: None,
-        })
-        .await?;
+    let hello = Hello {
+        versions: VERSIONS,
+        purpose: Purpose::CrashSender,
+        incarnation: None,
+    };
+    stream.send_hello(&hello).await?;
+
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
-        stream.say(Kind::Question, 1, body).await?;
+        stream.send(Kind::Request, 1, body).await?;
         frame = stream.reader.next().await?;
     }
+
     match frame.kind {
-        Kind::Refusal | Kind::Answer | Kind::Unanswered => Ok((frame.kind, frame.body)),
-        Kind::Hello | Kind::Message | Kind::Question | Kind::Ping | Kind::Pong | Kind::Part => {
+        Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
+        Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
             Err(FrameError::Unexpected.into())
         }
     }

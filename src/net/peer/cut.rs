@@ -1,33 +1,35 @@
-//! Which links are cut by a test or a drill. Pure.
+//! Records which links a test or a drill has cut. It does no I/O.
 
 use std::collections::BTreeMap;
 
 use crate::wire::Lane;
 use ringfort_base::id::NodeId;
 
-/// An entry in `nodes` overrides `all`.
+/// The cut lanes of all peers. An entry in `nodes` overrides `all`.
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
     all: Lanes,
     nodes: BTreeMap<NodeId, Lanes>,
 }
 
+/// Whether each lane is cut, in the order of [`Lane::ALL`].
 type Lanes = [bool; Lane::ALL.len()];
 
 impl Cuts {
     pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
-        let lanes = |of: &mut Lanes| {
-            let named = of
-                .iter_mut()
-                .zip(Lane::ALL)
-                .filter(|(_, name)| lane.is_none_or(|lane| lane == *name));
-            named.for_each(|(is_cut, _)| *is_cut = cut);
+        let apply = |lanes: &mut Lanes| {
+            for (is_cut, candidate) in lanes.iter_mut().zip(Lane::ALL) {
+                if lane.is_none_or(|lane| lane == candidate) {
+                    *is_cut = cut;
+                }
+            }
         };
+
         match node {
-            Some(node) => lanes(self.nodes.entry(node).or_insert(self.all)),
+            Some(node) => apply(self.nodes.entry(node).or_insert(self.all)),
             None => {
-                lanes(&mut self.all);
-                self.nodes.values_mut().for_each(lanes);
+                apply(&mut self.all);
+                self.nodes.values_mut().for_each(apply);
             }
         }
     }
@@ -37,7 +39,7 @@ impl Cuts {
         lanes
             .iter()
             .zip(Lane::ALL)
-            .any(|(is_cut, name)| *is_cut && name == lane)
+            .any(|(is_cut, candidate)| *is_cut && candidate == lane)
     }
 }
 

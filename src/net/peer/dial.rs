@@ -11,14 +11,14 @@ use tokio_rustls::client::TlsStream;
 
 use crate::peer::count::Count;
 use crate::peer::lane::OutLane;
-use crate::peer::stream::{Ended, Reader, Stream};
+use crate::peer::stream::{Disconnect, Reader, Stream};
 use crate::peer::trouble::Trouble;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
 use crate::tls::pins::Proof;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
-use crate::wire::{Frame, FrameError, Kind, Lane, Silence};
+use crate::wire::{Frame, FrameError, Kind, Lane, NoResponseReason};
 use crate::{neighbours, resolve, routes, tls};
 use ringfort_base::backoff::Backoff;
 use ringfort_base::id::NodeId;
@@ -33,13 +33,14 @@ const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
 
-/// The periodic checks of a tick must not count as part of a round trip.
+/// The delay of a ping after a tick, so that the tick's periodic checks do not count as part of the
+/// round trip.
 const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
-pub(super) const TIMED: Lane = Lane::Gossip;
+pub(super) const TIMED_LANE: Lane = Lane::Gossip;
 
-/// The body of a pong that responds to no ping, but to a part of a long frame. Older releases
+/// The body of a pong that acknowledges a part of a long frame instead of a ping. Older releases
 /// ignore the body.
 pub(super) const STILL_RECEIVING: &[u8] = &[1];
 
@@ -58,13 +59,13 @@ pub(super) enum DialError {
     },
     #[error(
         "{address} does not answer{}{}",
-        if *.nobody { ", and nobody on the network says that it is there" } else { "" },
+        if *.is_unassigned { ", and nobody on the network says that it is there" } else { "" },
         .by.as_ref().map(|by| format!(" (asked by the interface {by})")).unwrap_or_default()
     )]
     Timeout {
         address: String,
         /// The kernel's ARP request for the address got no reply.
-        nobody: bool,
+        is_unassigned: bool,
         /// The local interface that routes to the address.
         by: Option<String>,
     },
@@ -78,157 +79,169 @@ pub(super) enum DialError {
     OtherAuthority(SocketAddr),
     /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
-    Mute(SocketAddr),
+    HandshakeTimeout(SocketAddr),
     #[error("it refuses: {}", .0.text)]
     Refused(Refusal),
     /// The exchange of Hellos failed.
     #[error(transparent)]
-    Ended(#[from] Ended),
+    HelloFailed(#[from] Disconnect),
     /// Another machine with the same node id was started later.
     #[error("{0} is an earlier life of it")]
     EarlierIncarnation(SocketAddr),
-    /// Cut by a test or a drill.
+    /// A test or a drill has cut the lane.
     #[error("cut")]
     Cut,
 }
 
 /// Keeps a lane connected until the peer is forgotten or the transport stops.
-pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
+pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     let out = peer.out.of(lane);
     let mut backoff = Backoff::new(PEER_REDIAL_FIRST, PEER_REDIAL_MAX);
     loop {
         let dialled = tokio::select! {
             dialled = dial(&shared, &peer, lane) => dialled,
-            () = shared.is_left_by(&peer) => break,
+            () = shared.peer_closed(&peer) => break,
         };
+
         match dialled {
             Ok((stream, incarnation, address)) => {
-                out.up(address);
+                out.set_connected(address);
                 shared.counters.add(Count::Connected);
                 shared.changed();
-                peer.redial_lost();
-                let began = time::mono();
+                peer.redial_down_lanes();
+
+                let connected_at = time::mono();
                 let ended = tokio::select! {
-                    ended = converse(&shared, &peer, lane, stream) => ended,
-                    () = peer.incarnations.end(incarnation) => Ended::Replaced,
+                    ended = run_connection(&shared, &peer, lane, stream) => ended,
+                    () = peer.incarnations.replaced(incarnation) => Disconnect::Replaced,
                 };
-                shared.count_end(&ended);
-                if matches!(ended, Ended::Unneeded) {
+                shared.count_disconnect(&ended);
+                if matches!(ended, Disconnect::Unneeded) {
                     break;
                 }
-                let lived = began.elapsed() >= PEER_REDIAL_MAX;
+
+                // A connection that ended soon counts as a failed dial, so that the backoff applies
+                // to a peer that accepts and then disconnects.
+                let was_stable = connected_at.elapsed() >= PEER_REDIAL_MAX;
                 tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection to a peer ended");
-                out.lost(
-                    if lived {
-                        LaneState::Dialling
-                    } else {
-                        LaneState::Down
-                    },
-                    Trouble::ended(&ended),
-                );
+                let state = if was_stable {
+                    LaneState::Dialling
+                } else {
+                    LaneState::Down
+                };
+                out.set_disconnected(state, Trouble::ended(&ended));
                 shared.changed();
-                if lived {
+                if was_stable {
                     backoff.reset();
                     continue;
                 }
             }
             Err(error) => {
                 tracing::debug!(node = %peer.node, lane = lane.name(), %error, "a peer cannot be reached");
-                out.lost(LaneState::Down, Trouble::from(&error));
+                out.set_disconnected(LaneState::Down, Trouble::from(&error));
                 shared.changed();
             }
         }
+
         let wait = backoff.wait(rng::nonzero_u64().unwrap_or_default());
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = out.redial.notified() => {}
-            () = shared.is_left_by(&peer) => break,
+            () = shared.peer_closed(&peer) => break,
         }
     }
+
     out.end();
     shared.changed();
 }
 
-type Dialled = (
+/// An established connection, with the peer's incarnation and address.
+type DialledConnection = (
     Stream<TlsStream<TcpStream>>,
     Option<Incarnation>,
     SocketAddr,
 );
 
 /// Connects to the first address at which the peer accepts.
-async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialError> {
+async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnection, DialError> {
     let out = peer.out.of(lane);
     if out.is_cut() {
         return Err(DialError::Cut);
     }
-    let mut last = DialError::NoAddress;
-    for text in peer.places() {
+
+    let mut last_error = DialError::NoAddress;
+    for text in peer.dial_addresses() {
         match dial_at(shared, peer, lane, &text).await {
             Ok(dialled) => {
-                peer.forget_found(&text);
+                peer.clear_stale_hint(&text);
                 return Ok(dialled);
             }
             Err(error) => {
                 // Fail the queued calls at once, so that they do not wait for the remaining
                 // addresses.
-                out.lost(LaneState::Down, Trouble::from(&error));
-                last = error;
+                out.set_disconnected(LaneState::Down, Trouble::from(&error));
+                last_error = error;
             }
         }
     }
+
     // The peer may have been given a former address of this machine.
-    for text in shared.left() {
+    for text in shared.former_addresses() {
         if let Ok(dialled) = dial_at(shared, peer, lane, &text).await {
             return Ok(dialled);
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
+/// Resolves `text` (`host:port`) and tries each of its addresses. Resolution, TCP and the handshake
+/// each have their own timeout.
 async fn dial_at(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
     text: &str,
-) -> Result<Dialled, DialError> {
-    let late = |nobody, by| DialError::Timeout {
+) -> Result<DialledConnection, DialError> {
+    let timed_out = |is_unassigned, by| DialError::Timeout {
         address: text.to_owned(),
-        nobody,
+        is_unassigned,
         by,
     };
+
     let (host, port) = text.rsplit_once(':').ok_or(DialError::NoAddress)?;
     let Ok(port) = port.parse() else {
         return Err(DialError::NoAddress);
     };
-    let found = within(resolve::resolve(host, port))
+    let addresses = with_dial_timeout(resolve::resolve(host, port))
         .await
-        .ok_or_else(|| late(false, None))??;
-    let mut last = DialError::NoAddress;
-    for address in found {
-        let connected = match within(TcpStream::connect(address)).await {
-            Some(Ok(tcp)) => within(introduce(shared, peer, lane, tcp, address))
+        .ok_or_else(|| timed_out(false, None))??;
+
+    let mut last_error = DialError::NoAddress;
+    for address in addresses {
+        let connected = match with_dial_timeout(TcpStream::connect(address)).await {
+            Some(Ok(tcp)) => with_dial_timeout(handshake(shared, peer, lane, tcp, address))
                 .await
-                .unwrap_or(Err(DialError::Mute(address))),
+                .unwrap_or(Err(DialError::HandshakeTimeout(address))),
             Some(Err(source)) => Err(DialError::Connect { address, source }),
-            None => Err(late(
+            None => Err(timed_out(
                 neighbours::is_unassigned(address.ip()),
                 routes::interface_to(address.ip()),
             )),
         };
         match connected {
             Ok((stream, incarnation)) => return Ok((stream, incarnation, address)),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn within<T>(step: impl Future<Output = T>) -> Option<T> {
+async fn with_dial_timeout<T>(step: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(PEER_DIAL_TIMEOUT, step).await.ok()
 }
 
 /// Performs the TLS handshake and exchanges Hellos.
-async fn introduce(
+async fn handshake(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
@@ -236,39 +249,47 @@ async fn introduce(
     address: SocketAddr,
 ) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
     let failed = |source| DialError::Connect { address, source };
-    stream::tune(&tcp).map_err(failed)?;
-    let shaken =
+    stream::configure_socket(&tcp).map_err(failed)?;
+
+    let tls_stream =
         shared
             .tls()
             .dial(tcp, peer.node)
             .await
             .map_err(|error| match tls::other_node(&error) {
-                Some(there) => {
+                Some(node) => {
                     shared.counters.add(Count::WrongNode);
-                    shared.find(there, address.to_string());
-                    DialError::OtherNode { address, there }
+                    shared.find(node, address.to_string());
+                    DialError::OtherNode {
+                        address,
+                        there: node,
+                    }
                 }
                 None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
                 None => failed(error),
-            });
-    let shaken = shaken?;
-    if !shared.inbox.has_its_key(&Proof::of(shaken.get_ref().1)) {
+            })?;
+    if !shared
+        .inbox
+        .is_key_trusted(&Proof::of(tls_stream.get_ref().1))
+    {
         shared.counters.add(Count::BadCertificate);
         return Err(DialError::OtherKey(address));
     }
-    let mut stream = Stream::new(shaken);
+
+    let mut stream = Stream::new(tls_stream);
     let hello = Hello {
         versions: shared.versions,
         purpose: Purpose::Lane(lane),
         incarnation: shared.incarnation,
     };
-    stream.greet(&hello).await?;
+    stream.send_hello(&hello).await?;
+
     let frame = stream.reader.next().await?;
     match frame.kind {
         Kind::Hello => {}
         Kind::Refusal => {
             shared.counters.add(Count::RefusedByPeer);
-            let refusal = Refusal::decode(&frame.body).map_err(Ended::Frame)?;
+            let refusal = Refusal::decode(&frame.body).map_err(Disconnect::Frame)?;
             if refusal.reason == Reason::Removed {
                 shared.inbox.is_removed(peer.node, &refusal.text);
             }
@@ -281,124 +302,137 @@ async fn introduce(
             return Err(DialError::Refused(refusal));
         }
         Kind::Message
-        | Kind::Question
-        | Kind::Answer
-        | Kind::Unanswered
+        | Kind::Request
+        | Kind::Response
+        | Kind::NoResponse
         | Kind::Ping
         | Kind::Pong
         | Kind::Part => {
-            return Err(DialError::Ended(Ended::Frame(FrameError::Unexpected)));
+            return Err(DialError::HelloFailed(Disconnect::Frame(
+                FrameError::Unexpected,
+            )));
         }
     }
-    let theirs = Hello::decode(&frame.body).map_err(Ended::Frame)?;
+
+    let peer_hello = Hello::decode(&frame.body).map_err(Disconnect::Frame)?;
     // The peer accepted the Hello, so there must be a common version.
-    if theirs.purpose != hello.purpose || shared.versions.agree(&theirs.versions).is_err() {
-        return Err(DialError::Ended(Ended::Frame(FrameError::Hello)));
+    if peer_hello.purpose != hello.purpose || shared.versions.agree(&peer_hello.versions).is_err() {
+        return Err(DialError::HelloFailed(Disconnect::Frame(FrameError::Hello)));
     }
+
     if shared
-        .admit(peer, theirs.incarnation, Met::At(address))
+        .admit(peer, peer_hello.incarnation, Met::At(address))
         .is_err()
     {
         shared.counters.add(Count::EarlierIncarnation);
         return Err(DialError::EarlierIncarnation(address));
     }
+
     stream.reader.trust();
-    Ok((stream, theirs.incarnation))
+    Ok((stream, peer_hello.incarnation))
 }
 
 /// Runs a connection until it ends.
-async fn converse(
+async fn run_connection(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
     stream: Stream<TlsStream<TcpStream>>,
-) -> Ended {
+) -> Disconnect {
     let out = peer.out.of(lane);
     let Stream {
         mut reader,
         mut writer,
     } = stream;
+
     let ended = {
         let mut writing = std::pin::pin!(stream::write(&mut writer, out));
-        let (ended, writes) = tokio::select! {
-            ended = listen(shared, out, &mut reader) => (ended, true),
-            written = &mut writing => (written.err().unwrap_or(Ended::Unneeded), false),
-            () = beat(out, lane == TIMED) => (Ended::Silent, true),
-            () = shared.is_left_by(peer) => (Ended::Unneeded, true),
+        let (ended, is_writing) = tokio::select! {
+            ended = receive_frames(shared, out, &mut reader) => (ended, true),
+            written = &mut writing => (written.err().unwrap_or(Disconnect::Unneeded), false),
+            () = send_pings(out, lane == TIMED_LANE) => (Disconnect::Silent, true),
+            () = shared.peer_closed(peer) => (Disconnect::Unneeded, true),
         };
-        if matches!(ended, Ended::Unneeded) && writes {
+
+        // If this side closes the connection, it first flushes the queued frames.
+        if matches!(ended, Disconnect::Unneeded) && is_writing {
             out.finish();
-            let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
         }
         ended
     };
-    if matches!(ended, Ended::Unneeded) {
-        let _late =
+
+    if matches!(ended, Disconnect::Unneeded) {
+        let _elapsed =
             tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
     ended
 }
 
-async fn listen<S: tokio::io::AsyncRead>(
+/// Receives responses and pongs until the connection fails.
+async fn receive_frames<S: tokio::io::AsyncRead>(
     shared: &Shared,
     out: &OutLane,
     reader: &mut Reader<S>,
-) -> Ended {
+) -> Disconnect {
     loop {
-        let frame = match reader.next_heard(&out.heard).await {
+        let frame = match reader.next_tracked(&out.last_received).await {
             Ok(frame) => frame,
             Err(ended) => return ended,
         };
-        if let Err(error) = take(shared, out, frame) {
-            return Ended::Frame(error);
+        if let Err(error) = handle_frame(shared, out, frame) {
+            return Disconnect::Frame(error);
         }
     }
 }
 
-fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> {
+fn handle_frame(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
-    if out.is_cut() || kind == Kind::Answer && shared.loses() {
+    if out.is_cut() || (kind == Kind::Response && shared.should_drop_frame()) {
         return Ok(());
     }
-    let answer = match kind {
-        Kind::Answer => Ok(body),
-        Kind::Unanswered => Err(match Silence::decode(&body) {
-            Silence::Busy => CallError::Busy,
-            Silence::Failed => CallError::Failed,
+
+    let result = match kind {
+        Kind::Response => Ok(body),
+        Kind::NoResponse => Err(match NoResponseReason::decode(&body) {
+            NoResponseReason::Busy => CallError::Busy,
+            NoResponseReason::Failed => CallError::Failed,
         }),
         Kind::Pong if body == STILL_RECEIVING => {
-            out.heard.note_long_frame();
+            out.last_received.note_long_frame();
             return Ok(());
         }
         Kind::Pong => {
-            out.ponged();
+            out.record_pong();
             return Ok(());
         }
-        Kind::Hello | Kind::Refusal | Kind::Message | Kind::Question | Kind::Ping | Kind::Part => {
+        Kind::Hello | Kind::Refusal | Kind::Message | Kind::Request | Kind::Ping | Kind::Part => {
             return Err(FrameError::Unexpected);
         }
     };
-    if !out.end_call(id, answer) {
-        shared.counters.add(Count::AnswerLate);
+
+    if !out.end_call(id, result) {
+        shared.counters.add(Count::ResponseLate);
     }
     Ok(())
 }
 
 /// Pings an idle lane, and a timed lane even if it has traffic. Returns when the peer has been
 /// silent for too long.
-async fn beat(out: &OutLane, timed: bool) {
-    let mut silent = Duration::ZERO;
-    while silent < PEER_SILENCE_MAX {
+async fn send_pings(out: &OutLane, is_timed: bool) {
+    let mut idle_time = Duration::ZERO;
+    while idle_time < PEER_SILENCE_MAX {
         let pause = async {
             tick::next(PEER_PING_EVERY).await;
             tokio::time::sleep(PING_AFTER_TICK).await;
         };
-        let _silence_is_over = tokio::time::timeout(PEER_SILENCE_MAX - silent, pause).await;
-        silent = out.heard.ago();
-        if timed {
-            out.time_a_round_trip();
-        } else if silent >= PEER_PING_EVERY + PING_AFTER_TICK {
-            let _something_waits = out.ping();
+        let _elapsed = tokio::time::timeout(PEER_SILENCE_MAX - idle_time, pause).await;
+
+        idle_time = out.last_received.elapsed();
+        if is_timed {
+            out.send_timed_ping();
+        } else if idle_time >= PEER_PING_EVERY + PING_AFTER_TICK {
+            let _is_queued = out.ping();
         }
     }
 }

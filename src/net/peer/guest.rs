@@ -12,76 +12,83 @@ use tokio_rustls::client::TlsStream;
 
 use crate::peer::arrive::{ArrivalPermit, Incoming};
 use crate::peer::count::Count;
-use crate::peer::stream::{Ended, Stream};
+use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
 use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::wire::{FrameError, Kind, Silence};
+use crate::wire::{FrameError, Kind, NoResponseReason};
 use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
 
-/// Limit on a guest's request and on its response: one frame without the header.
+/// The limit on a guest's request and on its response: one frame without the header.
 pub const GUEST_BODY_BYTES_MAX: usize = GUEST_FRAME_BYTES_MAX - 32;
 
-pub(super) struct UnauthenticatedPeer {
+pub(super) struct Guest {
     stream: Incoming,
     from: SocketAddr,
 }
 
-impl UnauthenticatedPeer {
+impl Guest {
     pub(super) fn new(stream: Incoming, from: SocketAddr) -> Self {
         Self { stream, from }
     }
 
-    /// Answers the single request.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
+    /// Receives the single request and responds to it.
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival: ArrivalPermit) {
         let frame = match self.stream.reader.next().await {
-            Ok(frame) if frame.kind == Kind::Question => frame,
+            Ok(frame) if frame.kind == Kind::Request => frame,
             Ok(_) => return shared.counters.add(Count::NotAuthenticated),
-            Err(ended) => return shared.count_end(&ended),
+            Err(ended) => return shared.count_disconnect(&ended),
         };
-        let Ok(turn) = shared.guests.try_acquire() else {
+
+        let Ok(permit) = shared.guests.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _gone = self
+            let _ignored = self
                 .stream
-                .say(Kind::Unanswered, frame.id, &Silence::Busy.encode())
+                .send(Kind::NoResponse, frame.id, &NoResponseReason::Busy.encode())
                 .await;
             return self.stream.close().await;
         };
-        place.leave();
+        arrival.release();
+
         let from = self.from;
-        let question = frame.body;
-        let answering =
-            AssertUnwindSafe(async { shared.inbox.guest(from, question).await }).catch_unwind();
-        let said = match answering.await {
-            Ok(answer) if answer.len() <= GUEST_BODY_BYTES_MAX => {
-                shared.counters.add(Count::GuestAnswered);
-                self.stream.say(Kind::Answer, frame.id, &answer).await
+        let request = frame.body;
+        let handler =
+            AssertUnwindSafe(async { shared.inbox.guest(from, request).await }).catch_unwind();
+        let sent = match handler.await {
+            Ok(response) if response.len() <= GUEST_BODY_BYTES_MAX => {
+                shared.counters.add(Count::GuestServed);
+                self.stream.send(Kind::Response, frame.id, &response).await
             }
             Ok(_) | Err(_) => {
                 shared.counters.add(Count::HandlerFailed);
                 self.stream
-                    .say(Kind::Unanswered, frame.id, &Silence::Failed.encode())
+                    .send(
+                        Kind::NoResponse,
+                        frame.id,
+                        &NoResponseReason::Failed.encode(),
+                    )
                     .await
             }
         };
+
         // Release the permit first, because the guest may be slow to close.
-        drop(turn);
-        if said.is_ok() {
-            let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
+        drop(permit);
+        if sent.is_ok() {
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
 }
 
 /// Why a join request got no response.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
-    /// Also returned if the server is not a node of the expected cluster.
+pub enum GuestError {
+    /// The exchange failed, or the server is not a node of the expected cluster.
     #[error("{address}: {reason}")]
     Unreachable { address: String, reason: String },
     #[error("{address} refuses: {reason}")]
     Refused { address: String, reason: String },
-    /// Nothing was done.
+    /// The node serves too many guests, and has not started the request.
     #[error("{address} has too much to do; try again")]
     Busy { address: String },
     /// The handler failed. The outcome is unknown.
@@ -95,14 +102,16 @@ pub async fn ask(
     address: &str,
     authority_sha256: [u8; 32],
     body: &[u8],
-    within: Duration,
-) -> Result<Vec<u8>, AskError> {
-    let asking = ask_there(address, authority_sha256, body);
-    let late = |_late| AskError::Unreachable {
+    timeout: Duration,
+) -> Result<Vec<u8>, GuestError> {
+    let exchange = send_request(address, authority_sha256, body);
+    let timed_out = |_elapsed| GuestError::Unreachable {
         address: address.to_owned(),
         reason: "no answer in time".to_owned(),
     };
-    tokio::time::timeout(within, asking).await.map_err(late)?
+    tokio::time::timeout(timeout, exchange)
+        .await
+        .map_err(timed_out)?
 }
 
 /// Returns the id of the node at `address` (`host:port`), which must have a certificate from that
@@ -110,114 +119,124 @@ pub async fn ask(
 pub async fn identify(
     address: &str,
     authority_sha256: [u8; 32],
-    within: Duration,
-) -> Result<NodeId, AskError> {
-    let failed = |reason: &str| AskError::Unreachable {
+    timeout: Duration,
+) -> Result<NodeId, GuestError> {
+    let failed = |reason: &str| GuestError::Unreachable {
         address: address.to_owned(),
         reason: reason.to_owned(),
     };
-    let asking = async {
-        let shaken = connect(address, authority_sha256).await?;
-        let node = tls::node_of(&shaken);
+    let exchange = async {
+        let tls_stream = connect(address, authority_sha256).await?;
+        let node = tls::node_of(&tls_stream);
         // Without a Hello, the other node would count a failed handshake.
-        let mut stream = Stream::new(shaken);
-        if stream
-            .greet(&Hello {
-                versions: VERSIONS,
-                purpose: Purpose::Join,
-                incarnation: None,
-            })
-            .await
-            .is_ok()
-        {
-            let _anything = stream.reader.next().await;
+        let mut stream = Stream::new(tls_stream);
+        let hello = Hello {
+            versions: VERSIONS,
+            purpose: Purpose::Join,
+            incarnation: None,
+        };
+        if stream.send_hello(&hello).await.is_ok() {
+            let _reply = stream.reader.next().await;
         }
         stream.close().await;
+
         node.ok_or_else(|| failed("its certificate names no node"))
     };
-    tokio::time::timeout(within, asking)
+
+    tokio::time::timeout(timeout, exchange)
         .await
-        .map_err(|_late| failed("no answer in time"))?
+        .map_err(|_elapsed| failed("no answer in time"))?
 }
 
-async fn ask_there(
+async fn send_request(
     text: &str,
     authority_sha256: [u8; 32],
     body: &[u8],
-) -> Result<Vec<u8>, AskError> {
+) -> Result<Vec<u8>, GuestError> {
     let address = || text.to_owned();
-    let failed = |reason: String| AskError::Unreachable {
+    let failed = |reason: String| GuestError::Unreachable {
         address: address(),
         reason,
     };
+
     let mut stream = Stream::new(connect(text, authority_sha256).await?);
-    let (kind, answer) = converse(&mut stream, body)
+    let (kind, response) = exchange_frames(&mut stream, body)
         .await
         .map_err(|ended| failed(ended.to_string()))?;
     stream.close().await;
-    match (kind, Silence::decode(&answer)) {
-        (Kind::Answer, _) => Ok(answer),
-        (Kind::Unanswered, Silence::Busy) => Err(AskError::Busy { address: address() }),
+
+    match (kind, NoResponseReason::decode(&response)) {
+        (Kind::Response, _) => Ok(response),
+        (Kind::NoResponse, NoResponseReason::Busy) => Err(GuestError::Busy { address: address() }),
         (Kind::Refusal, _) => {
-            let refusal = Refusal::decode(&answer).map_err(|error| failed(error.to_string()))?;
-            Err(AskError::Refused {
+            let refusal = Refusal::decode(&response).map_err(|error| failed(error.to_string()))?;
+            Err(GuestError::Refused {
                 address: address(),
                 reason: refusal.text,
             })
         }
-        _ => Err(AskError::Failed { address: address() }),
+        _ => Err(GuestError::Failed { address: address() }),
     }
 }
 
-async fn connect(text: &str, authority_sha256: [u8; 32]) -> Result<TlsStream<TcpStream>, AskError> {
-    let failed = |reason: String| AskError::Unreachable {
+/// Performs the TLS handshake with the first address of `text` (`host:port`) that accepts a TCP
+/// connection.
+async fn connect(
+    text: &str,
+    authority_sha256: [u8; 32],
+) -> Result<TlsStream<TcpStream>, GuestError> {
+    let failed = |reason: String| GuestError::Unreachable {
         address: text.to_owned(),
         reason,
     };
-    let place = text
+
+    let host_port = text
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = place.ok_or_else(|| failed("is not written as host:port".to_owned()))?;
-    let found = resolve::resolve(host, port)
+    let (host, port) = host_port.ok_or_else(|| failed("is not written as host:port".to_owned()))?;
+    let addresses = resolve::resolve(host, port)
         .await
         .map_err(|error| failed(error.to_string()))?;
-    let mut last = failed("has no address".to_owned());
-    for place in found {
-        let tcp = match TcpStream::connect(place).await {
+
+    let mut last_error = failed("has no address".to_owned());
+    for address in addresses {
+        let tcp = match TcpStream::connect(address).await {
             Ok(tcp) => tcp,
             Err(error) => {
-                last = failed(error.to_string());
+                last_error = failed(error.to_string());
                 continue;
             }
         };
-        stream::tune(&tcp).map_err(|error| failed(error.to_string()))?;
+
+        stream::configure_socket(&tcp).map_err(|error| failed(error.to_string()))?;
         return tls::dial_as_guest(tcp, authority_sha256)
             .await
             .map_err(|error| failed(error.to_string()));
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
-async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
+async fn exchange_frames<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],
-) -> Result<(Kind, Vec<u8>), Ended> {
-    stream
-        .greet(&Hello {
-            versions: VERSIONS,
-            purpose: Purpose::Join,
-            incarnation: None,
-        })
-        .await?;
+) -> Result<(Kind, Vec<u8>), Disconnect> {
+    let hello = Hello {
+        versions: VERSIONS,
+        purpose: Purpose::Join,
+        incarnation: None,
+    };
+    stream.send_hello(&hello).await?;
+
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
-        stream.say(Kind::Question, 1, body).await?;
+        stream.send(Kind::Request, 1, body).await?;
         frame = stream.reader.next().await?;
     }
+
     match frame.kind {
-        Kind::Refusal | Kind::Answer | Kind::Unanswered => Ok((frame.kind, frame.body)),
-        Kind::Hello | Kind::Message | Kind::Question | Kind::Ping | Kind::Pong | Kind::Part => {
+        Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
+        Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
             Err(FrameError::Unexpected.into())
         }
     }

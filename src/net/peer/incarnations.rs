@@ -17,7 +17,7 @@ impl Default for Incarnations {
 }
 
 impl Incarnations {
-    pub(super) fn counts(&self) -> Option<Incarnation> {
+    pub(super) fn current(&self) -> Option<Incarnation> {
         *self.0.borrow()
     }
 
@@ -28,30 +28,34 @@ impl Incarnations {
         incarnation: Option<Incarnation>,
         is_silent: impl FnOnce() -> bool,
     ) -> bool {
-        // The peer's release does not send an incarnation.
+        // A peer whose release sends no incarnation is always admitted.
         let Some(incarnation) = incarnation else {
             return true;
         };
+
         let mut is_admitted = true;
-        self.0.send_if_modified(|counts| {
-            is_admitted = counts.is_none_or(|counts| counts <= incarnation) || is_silent();
-            let changes = is_admitted && *counts != Some(incarnation);
-            if changes {
-                *counts = Some(incarnation);
+        self.0.send_if_modified(|current| {
+            is_admitted = current.is_none_or(|current| current <= incarnation) || is_silent();
+            let is_changed = is_admitted && *current != Some(incarnation);
+            if is_changed {
+                *current = Some(incarnation);
             }
-            changes
+            is_changed
         });
         is_admitted
     }
 
-    /// Returns when `of` stops being the current incarnation.
-    pub(super) async fn end(&self, of: Option<Incarnation>) {
-        let Some(incarnation) = of else {
+    /// Returns when `incarnation` stops being the current one. It never returns for `None`.
+    pub(super) async fn replaced(&self, incarnation: Option<Incarnation>) {
+        let Some(incarnation) = incarnation else {
             return std::future::pending().await;
         };
-        let mut counts = self.0.subscribe();
-        // The sender lives as long as the peer.
-        let _other = counts.wait_for(|counts| *counts != Some(incarnation)).await;
+
+        let mut current = self.0.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _replaced = current
+            .wait_for(|current| *current != Some(incarnation))
+            .await;
     }
 }
 
@@ -70,26 +74,43 @@ mod tests {
             incarnations.admit(incarnation(3, 9), || false)
                 && incarnations.admit(incarnation(3, 9), || false)
         );
-        assert!(incarnations.end(incarnation(3, 9)).now_or_never().is_none());
+        assert!(
+            incarnations
+                .replaced(incarnation(3, 9))
+                .now_or_never()
+                .is_none()
+        );
         assert!(
             !incarnations.admit(incarnation(2, 99), || false)
                 && !incarnations.admit(incarnation(3, 8), || false)
         );
         assert!(
-            incarnations.end(incarnation(3, 9)).now_or_never().is_none(),
+            incarnations
+                .replaced(incarnation(3, 9))
+                .now_or_never()
+                .is_none(),
             "who is refused ends nothing"
         );
         assert!(
-            incarnations.admit(None, || false) && incarnations.end(None).now_or_never().is_none()
+            incarnations.admit(None, || false)
+                && incarnations.replaced(None).now_or_never().is_none()
         );
         assert!(
             incarnations.admit(incarnation(4, 1), || false)
-                && incarnations.end(incarnation(3, 9)).now_or_never().is_some()
+                && incarnations
+                    .replaced(incarnation(3, 9))
+                    .now_or_never()
+                    .is_some()
         );
         assert!(
             !incarnations.admit(incarnation(3, 9), || false)
                 && incarnations.admit(incarnation(3, 9), || true)
         );
-        assert!(incarnations.end(incarnation(4, 1)).now_or_never().is_some());
+        assert!(
+            incarnations
+                .replaced(incarnation(4, 1))
+                .now_or_never()
+                .is_some()
+        );
     }
 }

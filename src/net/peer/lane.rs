@@ -12,15 +12,15 @@ use tokio::sync::{Notify, oneshot};
 use crate::peer::round_trips::{Pings, RoundTrips};
 use crate::peer::stream::{LastReceived, Queue};
 use crate::peer::trouble::Trouble;
-use crate::peer::waiting::Waiting;
+use crate::peer::waiting::SendBuffer;
 use crate::peer::{CallError, LaneState, NotSent};
-use crate::wire::{Kind, Lane, Ready};
+use crate::wire::{EncodedMessage, Kind, Lane};
 use ringfort_base::time;
 
-/// Limit on pending calls per peer and lane: twice the number of requests that a node admits.
+/// The limit on pending calls per peer and lane: twice the number of requests that a node admits.
 pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
-pub(super) type Answer = Result<Vec<u8>, CallError>;
+pub(super) type CallResult = Result<Vec<u8>, CallError>;
 
 #[derive(Debug)]
 pub(super) struct PerLane<T> {
@@ -52,118 +52,126 @@ impl<T> PerLane<T> {
 
 #[derive(Debug)]
 pub(super) struct OutLane {
-    state: Mutex<State>,
+    state: Mutex<OutLaneState>,
     next_id: AtomicU64,
     /// Wakes the writer.
     wake: Notify,
     /// Ends the backoff early.
     pub(super) redial: Notify,
-    pub(super) heard: LastReceived,
+    pub(super) last_received: LastReceived,
     round_trips: Mutex<RoundTrips>,
-    /// Drops all traffic silently. See `Peers::cut`.
+    /// Whether all traffic is dropped silently. See `Peers::cut`.
     pub(super) cut: AtomicBool,
 }
 
 #[derive(Debug)]
-struct State {
-    waiting: Waiting,
-    calls: HashMap<u64, Pending>,
-    link: LaneState,
+struct OutLaneState {
+    send_buffer: SendBuffer,
+    calls: HashMap<u64, CallEntry>,
+    lane_state: LaneState,
     since: Instant,
     address: Option<SocketAddr>,
-    why: Option<Trouble>,
-    done: bool,
+    trouble: Option<Trouble>,
+    is_closed: bool,
 }
 
 #[derive(Debug)]
-struct Pending {
-    tell: oneshot::Sender<Answer>,
+struct CallEntry {
+    sender: oneshot::Sender<CallResult>,
     /// The offset of its frame in all bytes ever queued on this lane.
-    at: u64,
+    offset: u64,
 }
 
-pub(super) struct LaneView {
-    pub(super) link: LaneState,
+pub(super) struct LaneStatus {
+    pub(super) state: LaneState,
     pub(super) since: Instant,
     pub(super) address: Option<SocketAddr>,
-    pub(super) why: Option<Trouble>,
+    pub(super) trouble: Option<Trouble>,
 }
 
 impl OutLane {
     pub(super) fn new(lane: Lane, cut: bool) -> Self {
-        let state = State {
-            waiting: Waiting::to_peer(lane),
+        let state = OutLaneState {
+            send_buffer: SendBuffer::to_peer(lane),
             calls: HashMap::new(),
-            link: LaneState::Dialling,
+            lane_state: LaneState::Dialling,
             since: time::mono(),
             address: None,
-            why: None,
-            done: false,
+            trouble: None,
+            is_closed: false,
         };
         Self {
             state: Mutex::new(state),
             next_id: AtomicU64::new(1),
             wake: Notify::new(),
             redial: Notify::new(),
-            heard: LastReceived::default(),
+            last_received: LastReceived::default(),
             round_trips: Mutex::default(),
             cut: AtomicBool::new(cut),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, OutLaneState> {
         self.state.lock()
     }
 
     /// Queues a message. Returns how many older ones were dropped to make room.
-    pub(super) fn say(&self, body: &[u8]) -> Result<usize, NotSent> {
-        let frame = Ready::new(Kind::Message, 0, body).ok_or(NotSent::TooLarge)?;
+    pub(super) fn send_message(&self, body: &[u8]) -> Result<usize, NotSent> {
+        let frame = EncodedMessage::new(Kind::Message, 0, body).ok_or(NotSent::TooLarge)?;
+
         let mut state = self.state();
-        state.check()?;
-        self.put(&mut state, &frame).map(|(_, dropped)| dropped)
+        state.check_open()?;
+        self.enqueue(&mut state, &frame).map(|(_, dropped)| dropped)
     }
 
-    pub(super) fn ask(
+    /// Queues a request. Returns its id, the receiver of its result, and how many older frames were
+    /// dropped to make room.
+    pub(super) fn send_request(
         &self,
         body: &[u8],
-    ) -> Result<(u64, oneshot::Receiver<Answer>, usize), NotSent> {
+    ) -> Result<(u64, oneshot::Receiver<CallResult>, usize), NotSent> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let frame = Ready::new(Kind::Question, id, body).ok_or(NotSent::TooLarge)?;
-        let (tell, answer) = oneshot::channel();
+        let frame = EncodedMessage::new(Kind::Request, id, body).ok_or(NotSent::TooLarge)?;
+        let (sender, receiver) = oneshot::channel();
+
         let mut state = self.state();
-        state.check()?;
+        state.check_open()?;
         if state.calls.len() >= PEER_CALLS_MAX {
             return Err(NotSent::Full);
         }
-        let (at, dropped) = self.put(&mut state, &frame)?;
-        state.calls.insert(id, Pending { tell, at });
-        Ok((id, answer, dropped))
+
+        let (offset, dropped) = self.enqueue(&mut state, &frame)?;
+        state.calls.insert(id, CallEntry { sender, offset });
+        Ok((id, receiver, dropped))
     }
 
     /// Queues a ping if the queue is empty, and returns whether it did.
     pub(super) fn ping(&self) -> bool {
         let mut state = self.state();
-        let ping = Ready::new(Kind::Ping, 0, b"").filter(|_| state.waiting.is_empty());
+        let Some(ping) = EncodedMessage::new(Kind::Ping, 0, b"") else {
+            return false;
+        };
+
         // An empty queue always accepts a frame.
-        ping.is_some_and(|ping| self.put(&mut state, &ping).is_ok())
+        state.send_buffer.is_empty() && self.enqueue(&mut state, &ping).is_ok()
     }
 
     /// Sends a ping to measure the round trip.
-    pub(super) fn time_a_round_trip(&self) {
+    pub(super) fn send_timed_ping(&self) {
         // Lock first, so that the pong cannot be handled before the ping is recorded.
         let mut round_trips = self.round_trips();
         if self.ping() {
-            round_trips.ask(time::mono());
+            round_trips.record_ping(time::mono());
         }
     }
 
-    pub(super) fn ponged(&self) {
-        self.round_trips().answered(time::mono());
+    pub(super) fn record_pong(&self) {
+        self.round_trips().record_pong(time::mono());
     }
 
     /// The median of the recent round trips.
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        self.round_trips().middle()
+        self.round_trips().median()
     }
 
     pub(super) fn pings(&self) -> Pings {
@@ -174,65 +182,73 @@ impl OutLane {
         self.round_trips.lock()
     }
 
-    fn put(&self, state: &mut State, frame: &Ready<'_>) -> Result<(u64, usize), NotSent> {
-        let was_empty = state.waiting.is_empty();
-        let put = state.waiting.push(frame).map_err(|_full| NotSent::Full)?;
+    /// Appends a frame and wakes the writer. Returns the same as [`SendBuffer::push`].
+    fn enqueue(
+        &self,
+        state: &mut OutLaneState,
+        frame: &EncodedMessage<'_>,
+    ) -> Result<(u64, usize), NotSent> {
+        let was_empty = state.send_buffer.is_empty();
+        let pushed = state
+            .send_buffer
+            .push(frame)
+            .map_err(|_full| NotSent::Full)?;
         if was_empty {
             self.wake.notify_one();
         }
-        Ok(put)
+        Ok(pushed)
     }
 
     /// Completes a call. Returns false if its caller has given up.
-    pub(super) fn end_call(&self, id: u64, answer: Answer) -> bool {
+    pub(super) fn end_call(&self, id: u64, result: CallResult) -> bool {
         let pending = self.state().calls.remove(&id);
-        pending.is_some_and(|pending| pending.tell.send(answer).is_ok())
+        pending.is_some_and(|pending| pending.sender.send(result).is_ok())
     }
 
     pub(super) fn forget_call(&self, id: u64) {
         self.state().calls.remove(&id);
     }
 
-    pub(super) fn up(&self, address: SocketAddr) {
-        self.heard.now();
+    pub(super) fn set_connected(&self, address: SocketAddr) {
+        self.last_received.record();
         self.round_trips().reconnected();
-        self.state().turn(LaneState::Up, Some(address), None);
+        self.state().transition(LaneState::Up, Some(address), None);
     }
 
-    /// Records that there is no connection, and fails everything queued or pending. `link` is
+    /// Records that there is no connection, and fails everything queued or pending. `new_state` is
     /// `Dialling` if a redial follows at once.
-    pub(super) fn lost(&self, link: LaneState, why: Trouble) {
+    pub(super) fn set_disconnected(&self, new_state: LaneState, trouble: Trouble) {
         let mut state = self.state();
-        state.turn(link, None, Some(why));
-        state.drop_all(NotSent::Down);
+        state.transition(new_state, None, Some(trouble));
+        state.fail_all(NotSent::Down);
     }
 
     /// Refuses new messages. Queued ones may still be written.
     pub(super) fn finish(&self) {
-        self.state().done = true;
+        self.state().is_closed = true;
         self.wake.notify_one();
     }
 
     /// Refuses new messages and drops the queued ones.
     pub(super) fn end(&self) {
         let mut state = self.state();
-        state.done = true;
-        state.drop_all(NotSent::Closed);
+        state.is_closed = true;
+        state.fail_all(NotSent::Closed);
         self.wake.notify_one();
     }
 
-    pub(super) fn seen(&self) -> LaneView {
+    pub(super) fn status(&self) -> LaneStatus {
         let state = self.state();
-        LaneView {
-            link: state.link,
+        LaneStatus {
+            state: state.lane_state,
             since: state.since,
             address: state.address,
-            why: state.why.clone(),
+            trouble: state.trouble.clone(),
         }
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {
-        self.state().waiting.len()
+        self.state().send_buffer.len()
     }
 
     pub(super) fn is_cut(&self) -> bool {
@@ -240,47 +256,60 @@ impl OutLane {
     }
 }
 
-impl State {
-    fn check(&self) -> Result<(), NotSent> {
-        match self.link {
-            _ if self.done => Err(NotSent::Closed),
+impl OutLaneState {
+    fn check_open(&self) -> Result<(), NotSent> {
+        if self.is_closed {
+            return Err(NotSent::Closed);
+        }
+
+        match self.lane_state {
             LaneState::Down => Err(NotSent::Down),
             LaneState::Dialling | LaneState::Up => Ok(()),
         }
     }
 
-    fn turn(&mut self, link: LaneState, address: Option<SocketAddr>, why: Option<Trouble>) {
-        if self.link != link {
+    fn transition(
+        &mut self,
+        state: LaneState,
+        address: Option<SocketAddr>,
+        trouble: Option<Trouble>,
+    ) {
+        if self.lane_state != state {
             self.since = time::mono();
         }
-        (self.link, self.address, self.why) = (link, address, why);
+
+        self.lane_state = state;
+        self.address = address;
+        self.trouble = trouble;
     }
 
-    fn drop_all(&mut self, unsent: NotSent) {
-        let untaken = self.waiting.clear();
+    /// Drops the queued frames and fails all pending calls. A request that the writer never took
+    /// fails with `unsent`. Any other may have reached the peer, so it fails with `Lost`.
+    fn fail_all(&mut self, unsent: NotSent) {
+        let first_unsent = self.send_buffer.clear();
         for (_, pending) in self.calls.drain() {
-            let end = if pending.at >= untaken {
+            let error = if pending.offset >= first_unsent {
                 CallError::NotSent(unsent)
             } else {
                 CallError::Lost
             };
             // The caller may have given up.
-            let _gone = pending.tell.send(Err(end));
+            let _ignored = pending.sender.send(Err(error));
         }
     }
 }
 
 impl Queue for OutLane {
     fn take(&self, batch: &mut Vec<u8>) -> bool {
-        let some = self.state().waiting.take(batch);
+        let has_frames = self.state().send_buffer.take(batch);
         if self.is_cut() {
             batch.clear();
         }
-        some
+        has_frames
     }
 
     fn is_done(&self) -> bool {
-        self.state().done
+        self.state().is_closed
     }
 
     fn wake(&self) -> &Notify {

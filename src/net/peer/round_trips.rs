@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Samples for the median, one per half second. Enough to ignore brief congestion.
+/// The number of samples for the median, one per half second. They are enough to ignore brief
+/// congestion.
 const ROUND_TRIPS_KEPT: usize = 20;
-/// Samples for counting late pings: one minute.
+/// The number of samples for counting late pings, which covers one minute.
 const PINGS_KEPT: usize = 120;
 /// A ping is late if it takes this much longer than the fastest. TCP retransmits after 200 ms at
 /// the earliest.
@@ -22,62 +23,68 @@ pub struct Pings {
 
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
-    /// Send times of the unanswered pings. Pongs arrive in the same order.
-    asked: VecDeque<Instant>,
-    took: VecDeque<Duration>,
-    /// Like `took`, but longer and kept across connections, because a lossy link also disconnects.
+    /// The send times of the unanswered pings. Pongs arrive in the same order.
+    unanswered: VecDeque<Instant>,
+    /// The latest round trips of the current connection.
+    recent: VecDeque<Duration>,
+    /// Like `recent`, but longer and kept across connections, because a lossy link also
+    /// disconnects.
     history: VecDeque<Duration>,
 }
 
 impl RoundTrips {
-    /// A new connection answers no ping of the old one.
+    /// Forgets the pings and round trips of the old connection, whose pongs can no longer arrive.
     pub(super) fn reconnected(&mut self) {
-        self.asked.clear();
-        self.took.clear();
+        self.unanswered.clear();
+        self.recent.clear();
     }
 
     pub(super) fn pings(&self) -> Pings {
-        let late_from = self.history.iter().min().copied().unwrap_or_default() + PING_LATE;
+        let late_threshold = self.history.iter().min().copied().unwrap_or_default() + PING_LATE;
         Pings {
             answered: self.history.len(),
             late: self
                 .history
                 .iter()
-                .filter(|took| **took >= late_from)
+                .filter(|round_trip| **round_trip >= late_threshold)
                 .count(),
         }
     }
 
-    pub(super) fn ask(&mut self, now: Instant) {
+    pub(super) fn record_ping(&mut self, now: Instant) {
         // A connection times out before this many pings are unanswered.
-        if self.asked.len() < ROUND_TRIPS_KEPT {
-            self.asked.push_back(now);
+        if self.unanswered.len() < ROUND_TRIPS_KEPT {
+            self.unanswered.push_back(now);
         }
     }
 
     /// Records the pong for the oldest ping.
-    pub(super) fn answered(&mut self, now: Instant) {
-        let Some(asked) = self.asked.pop_front() else {
+    pub(super) fn record_pong(&mut self, now: Instant) {
+        let Some(sent_at) = self.unanswered.pop_front() else {
             return;
         };
-        if self.took.len() >= ROUND_TRIPS_KEPT {
-            self.took.pop_front();
+
+        if self.recent.len() >= ROUND_TRIPS_KEPT {
+            self.recent.pop_front();
         }
-        self.took.push_back(now.saturating_duration_since(asked));
+        self.recent
+            .push_back(now.saturating_duration_since(sent_at));
+
         if self.history.len() >= PINGS_KEPT {
             self.history.pop_front();
         }
-        self.history.extend(self.took.back());
+        self.history.extend(self.recent.back());
     }
 
-    /// The median. `None` until there are enough samples.
-    pub(super) fn middle(&self) -> Option<Duration> {
-        let mut sorted: Vec<Duration> = self.took.iter().copied().collect();
+    /// The median of the recent round trips. `None` until there are enough samples.
+    pub(super) fn median(&self) -> Option<Duration> {
+        let mut sorted: Vec<Duration> = self.recent.iter().copied().collect();
         sorted.sort_unstable();
-        sorted
-            .get(sorted.len() / 2)
-            .copied()
-            .filter(|_| sorted.len() >= ROUND_TRIPS_KEPT / 2)
+
+        if sorted.len() < ROUND_TRIPS_KEPT / 2 {
+            return None;
+        }
+        sorted.get(sorted.len() / 2).copied()
     }
 }
 
@@ -93,8 +100,8 @@ mod tests {
         let mut trips = RoundTrips::default();
         let now = time::mono();
         for ms in [300, 510, 320, 900] {
-            trips.ask(now);
-            trips.answered(now + Duration::from_millis(ms));
+            trips.record_ping(now);
+            trips.record_pong(now + Duration::from_millis(ms));
             trips.reconnected();
         }
         assert_eq!(
@@ -110,13 +117,13 @@ mod tests {
     fn the_middle_of_the_last_ones_is_told_and_a_single_slow_one_is_none() {
         let mut trips = RoundTrips::default();
         let mut now = time::mono();
-        trips.answered(now);
+        trips.record_pong(now);
         let mut trip = |trips: &mut RoundTrips, ms: u64| {
-            trips.ask(now);
+            trips.record_ping(now);
             now += Duration::from_millis(ms);
-            trips.answered(now);
+            trips.record_pong(now);
         };
-        assert_eq!(trips.middle(), None);
+        assert_eq!(trips.median(), None);
         for ms in [3, 900]
             .into_iter()
             .cycle()
@@ -126,20 +133,20 @@ mod tests {
             trip(&mut trips, ms);
         }
         trip(&mut trips, 3);
-        assert_eq!(trips.middle(), Some(Duration::from_millis(3)));
+        assert_eq!(trips.median(), Some(Duration::from_millis(3)));
         (0..ROUND_TRIPS_KEPT).for_each(|_| trip(&mut trips, 400));
-        assert_eq!(trips.middle(), Some(Duration::from_millis(400)));
-        assert_eq!(trips.took.len(), ROUND_TRIPS_KEPT);
+        assert_eq!(trips.median(), Some(Duration::from_millis(400)));
+        assert_eq!(trips.recent.len(), ROUND_TRIPS_KEPT);
         // Pings overlap when the round trip is longer than their interval.
         let mut slow = RoundTrips::default();
         let began = time::mono();
         let at = |ms: u64| began + Duration::from_millis(ms);
         for step in 0..20 {
-            slow.ask(at(step * 500));
+            slow.record_ping(at(step * 500));
             if step >= 2 {
-                slow.answered(at(step * 500 + 200));
+                slow.record_pong(at(step * 500 + 200));
             }
         }
-        assert_eq!(slow.middle(), Some(Duration::from_millis(1200)));
+        assert_eq!(slow.median(), Some(Duration::from_millis(1200)));
     }
 }

@@ -1,4 +1,4 @@
-//! Serves one incoming lane of an admitted node. It passes messages on in order and answers
+//! Serves one incoming lane of an admitted node. It passes messages on in order and handles
 //! requests concurrently.
 
 use std::net::IpAddr;
@@ -15,31 +15,31 @@ use tokio_rustls::server::TlsStream;
 use crate::peer::arrive::{Arrival, Incoming};
 use crate::peer::count::Count;
 use crate::peer::dial::PEER_PING_EVERY;
-use crate::peer::stream::{Ended, LastReceived, Queue, Reader, Stream};
-use crate::peer::waiting::Waiting;
+use crate::peer::stream::{Disconnect, LastReceived, Queue, Reader, Stream};
+use crate::peer::waiting::SendBuffer;
 use crate::peer::{LaneState, Peer, Shared, dial, stream};
 use crate::task;
 use crate::wire::hello::Incarnation;
-use crate::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
+use crate::wire::{EncodedMessage, Frame, FrameError, Kind, Lane, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::tick;
 
-/// Limit on running requests per peer and lane: as many as it may have pending, and as many again
-/// that it abandoned.
-pub(crate) const PEER_QUESTIONS_MAX: usize = 4096;
-/// Limit on the bytes of those requests: more than the sending node admits.
-const PEER_QUESTION_BYTES_MAX: usize = 96 * 1024 * 1024;
+/// The limit on running requests per peer and lane: as many as the peer may have pending, and as
+/// many again that it abandoned.
+pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
+/// The limit on the bytes of those requests. It is more than the sending node admits.
+const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// One incoming lane of a peer, across its connections.
 #[derive(Default)]
 pub(super) struct InLane {
-    /// Running requests and their bytes.
+    /// The number of running requests, including those of replaced connections.
     running: AtomicUsize,
     running_bytes: AtomicUsize,
     /// The newest connection. An older one is closed, because the peer has abandoned it.
     connection: Mutex<Option<Arc<Connection>>>,
-    pub(super) heard: LastReceived,
+    pub(super) last_received: LastReceived,
 }
 
 impl InLane {
@@ -51,21 +51,24 @@ impl InLane {
         self.connection().is_some()
     }
 
-    pub(super) fn from(&self) -> Option<IpAddr> {
+    pub(super) fn source_ip(&self) -> Option<IpAddr> {
         self.connection().as_ref().map(|connection| connection.from)
     }
 
-    fn begin(&self, bytes: usize) -> bool {
-        let others = self.running.fetch_add(1, Ordering::Relaxed);
+    /// Reserves room for a request of `bytes`. Returns false if that would exceed a limit.
+    fn try_reserve(&self, bytes: usize) -> bool {
+        let other_requests = self.running.fetch_add(1, Ordering::Relaxed);
         let other_bytes = self.running_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let fits = others < PEER_QUESTIONS_MAX && other_bytes + bytes <= PEER_QUESTION_BYTES_MAX;
+
+        let fits =
+            other_requests < PEER_REQUESTS_MAX && other_bytes + bytes <= PEER_REQUEST_BYTES_MAX;
         if !fits {
-            self.end(bytes);
+            self.release(bytes);
         }
         fits
     }
 
-    fn end(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         self.running.fetch_sub(1, Ordering::Relaxed);
         self.running_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -74,7 +77,7 @@ impl InLane {
 /// The response side of an incoming connection.
 struct Connection {
     from: IpAddr,
-    waiting: Mutex<Waiting>,
+    send_buffer: Mutex<SendBuffer>,
     wake: Notify,
     running: AtomicUsize,
     is_closing: AtomicBool,
@@ -88,7 +91,7 @@ impl Connection {
     fn new(from: IpAddr) -> Self {
         Self {
             from,
-            waiting: Mutex::new(Waiting::answers()),
+            send_buffer: Mutex::new(SendBuffer::for_responses()),
             wake: Notify::new(),
             running: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
@@ -97,30 +100,34 @@ impl Connection {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock()
+    fn send_buffer(&self) -> MutexGuard<'_, SendBuffer> {
+        self.send_buffer.lock()
     }
 
     /// Queues a frame. Returns false if it is too long or the queue is full.
-    fn say(&self, kind: Kind, id: u64, body: &[u8]) -> bool {
-        let Some(frame) = Ready::new(kind, id, body) else {
+    fn send(&self, kind: Kind, id: u64, body: &[u8]) -> bool {
+        let Some(frame) = EncodedMessage::new(kind, id, body) else {
             return false;
         };
-        let mut waiting = self.waiting();
-        let was_empty = waiting.is_empty();
-        let put = waiting.push(&frame).is_ok();
-        drop(waiting);
+
+        let mut send_buffer = self.send_buffer();
+        let was_empty = send_buffer.is_empty();
+        let is_queued = send_buffer.push(&frame).is_ok();
+        drop(send_buffer);
+
         self.has_responded.store(true, Ordering::Relaxed);
-        if put && was_empty {
+
+        // The writer needs a notification only when the buffer stops being empty.
+        if is_queued && was_empty {
             self.wake.notify_one();
         }
-        put
+        is_queued
     }
 }
 
 impl Queue for Arc<Connection> {
     fn take(&self, batch: &mut Vec<u8>) -> bool {
-        self.waiting().take(batch)
+        self.send_buffer().take(batch)
     }
 
     fn is_done(&self) -> bool {
@@ -133,7 +140,7 @@ impl Queue for Arc<Connection> {
 }
 
 /// An incoming lane of an authenticated, admitted node.
-pub(super) struct Admitted {
+pub(super) struct AdmittedLane {
     peer: Arc<Peer>,
     lane: Lane,
     incarnation: Option<Incarnation>,
@@ -141,7 +148,8 @@ pub(super) struct Admitted {
     connection: Arc<Connection>,
 }
 
-impl Admitted {
+impl AdmittedLane {
+    /// Registers the connection as the lane's newest, and signals the previous one to close.
     pub(super) fn new(
         shared: &Shared,
         peer: Arc<Peer>,
@@ -153,6 +161,7 @@ impl Admitted {
             mut stream, from, ..
         } = arrival;
         stream.reader.trust();
+
         let connection = Arc::new(Connection::new(from.ip()));
         let older = peer
             .inbound
@@ -162,12 +171,15 @@ impl Admitted {
         if let Some(older) = older {
             older.replaced.notify_one();
         }
-        peer.inbound.of(lane).heard.now();
+
+        peer.inbound.of(lane).last_received.record();
         shared.changed();
+
         // The peer is evidently up, so redial it at once.
-        if peer.out.of(lane).seen().link == LaneState::Down {
+        if peer.out.of(lane).status().state == LaneState::Down {
             peer.out.of(lane).redial.notify_one();
         }
+
         Self {
             peer,
             lane,
@@ -178,10 +190,10 @@ impl Admitted {
     }
 
     pub(super) fn start(self, shared: &Arc<Shared>) {
-        let own = Arc::clone(shared);
+        let task_shared = Arc::clone(shared);
         shared
             .tasks
-            .serve(self.lane, async move { self.serve(&own).await });
+            .spawn_incoming_lane(self.lane, async move { self.serve(&task_shared).await });
     }
 
     async fn serve(self, shared: &Arc<Shared>) {
@@ -192,13 +204,16 @@ impl Admitted {
             stream,
             connection,
         } = self;
+
         let ended = tokio::select! {
-            ended = converse(shared, &peer, lane, stream, &connection) => ended,
+            ended = run_connection(shared, &peer, lane, stream, &connection) => ended,
             // Another incarnation took over the node id, so this one gets no more responses.
-            () = peer.incarnations.end(incarnation) => Ended::Replaced,
+            () = peer.incarnations.replaced(incarnation) => Disconnect::Replaced,
         };
-        shared.count_end(&ended);
+        shared.count_disconnect(&ended);
         tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection of a peer ended");
+
+        // Unregister the connection, unless a newer one has replaced it.
         let mut newest = peer.inbound.of(lane).connection();
         if newest
             .as_ref()
@@ -212,35 +227,39 @@ impl Admitted {
 }
 
 /// Runs a connection until it ends.
-async fn converse(
+async fn run_connection(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
     lane: Lane,
     stream: Incoming,
     connection: &Arc<Connection>,
-) -> Ended {
+) -> Disconnect {
     let Stream {
         mut reader,
         mut writer,
     } = stream;
+
     let ended = {
         let mut writing = std::pin::pin!(stream::write(&mut writer, connection));
         let ended = tokio::select! {
-            ended = listen(shared, peer, lane, &mut reader, connection) => ended,
-            written = &mut writing => return written.err().unwrap_or(Ended::Unneeded),
-            () = watch_silence(&peer.inbound.of(lane).heard, connection, lane) => Ended::Silent,
-            () = connection.replaced.notified() => Ended::Unneeded,
-            () = shared.is_left_by(peer) => Ended::Unneeded,
+            ended = receive_frames(shared, peer, lane, &mut reader, connection) => ended,
+            written = &mut writing => return written.err().unwrap_or(Disconnect::Unneeded),
+            () = watch_silence(&peer.inbound.of(lane).last_received, connection, lane) => Disconnect::Silent,
+            () = connection.replaced.notified() => Disconnect::Unneeded,
+            () = shared.peer_closed(peer) => Disconnect::Unneeded,
         };
-        if matches!(ended, Ended::Unneeded) {
+
+        // If this side closes the connection, running requests get a moment to respond.
+        if matches!(ended, Disconnect::Unneeded) {
             connection.is_closing.store(true, Ordering::Release);
             connection.wake.notify_one();
-            let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
         }
         ended
     };
-    if matches!(ended, Ended::Unneeded) {
-        let _late =
+
+    if matches!(ended, Disconnect::Unneeded) {
+        let _elapsed =
             tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
     ended
@@ -248,38 +267,46 @@ async fn converse(
 
 /// Returns when the peer has been silent for twice as long as it would tolerate itself.
 ///
-/// On a slow line its pings wait behind a long frame, and it would take this node for dead. So the
-/// parts of such a frame are acknowledged with pongs. On the timed lane that would falsify the
-/// round trip.
-async fn watch_silence(heard: &LastReceived, connection: &Connection, lane: Lane) {
-    while heard.ago() < 2 * PEER_SILENCE_MAX {
+/// On a slow link the peer's pings wait behind a long frame, and the peer would consider this node
+/// dead. So the parts of such a frame are acknowledged with pongs. The timed lane is exempt,
+/// because such pongs would falsify its round trips.
+async fn watch_silence(last_received: &LastReceived, connection: &Connection, lane: Lane) {
+    while last_received.elapsed() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_EVERY).await;
+
         let has_responded = connection.has_responded.swap(false, Ordering::Relaxed);
-        if lane != dial::TIMED && !has_responded && heard.has_long_frame_within(PEER_PING_EVERY) {
-            let _full = connection.say(Kind::Pong, 0, dial::STILL_RECEIVING);
+        if lane != dial::TIMED_LANE
+            && !has_responded
+            && last_received.has_long_frame_within(PEER_PING_EVERY)
+        {
+            let _is_queued = connection.send(Kind::Pong, 0, dial::STILL_RECEIVING);
         }
     }
 }
 
-async fn listen(
+/// Receives messages, requests and pings until the connection fails.
+async fn receive_frames(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
     lane: Lane,
     reader: &mut Reader<TlsStream<TcpStream>>,
     connection: &Arc<Connection>,
-) -> Ended {
+) -> Disconnect {
     loop {
-        let frame = match reader.next_heard(&peer.inbound.of(lane).heard).await {
+        let frame = match reader
+            .next_tracked(&peer.inbound.of(lane).last_received)
+            .await
+        {
             Ok(frame) => frame,
             Err(ended) => return ended,
         };
-        if let Err(error) = take(shared, peer, lane, connection, frame) {
-            return Ended::Frame(error);
+        if let Err(error) = handle_frame(shared, peer, lane, connection, frame) {
+            return Disconnect::Frame(error);
         }
     }
 }
 
-fn take(
+fn handle_frame(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
     lane: Lane,
@@ -288,40 +315,49 @@ fn take(
 ) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
     if peer.out.of(lane).is_cut()
-        || matches!(kind, Kind::Message | Kind::Question) && shared.loses()
+        || (matches!(kind, Kind::Message | Kind::Request) && shared.should_drop_frame())
     {
         return Ok(());
     }
+
     match kind {
         Kind::Message => {
-            let handing = catch_unwind(AssertUnwindSafe(|| {
+            let result = catch_unwind(AssertUnwindSafe(|| {
                 shared.inbox.message(peer.node, lane, body)
             }));
-            if handing.is_err() {
+            if result.is_err() {
                 shared.counters.add(Count::HandlerFailed);
             }
         }
-        Kind::Question => match Answering::begin(shared, peer, lane, connection, id, body.len()) {
-            // Poll once inline, and spawn a task only if the handler has to wait.
-            Some(answering) => {
-                let mut running = Box::pin(answering.run(peer.node, body));
-                match catch_unwind(AssertUnwindSafe(|| running.as_mut().now_or_never())) {
-                    // `Answering` has already sent the response or reported the failure.
-                    Ok(Some(())) | Err(_) => {}
-                    Ok(None) => task::answer(lane, running),
+        Kind::Request => {
+            match RunningRequest::begin(shared, peer, lane, connection, id, body.len()) {
+                // Poll once inline, and spawn a task only if the handler has to wait.
+                Some(request) => {
+                    let mut running = Box::pin(request.run(peer.node, body));
+                    match catch_unwind(AssertUnwindSafe(|| running.as_mut().now_or_never())) {
+                        // `RunningRequest` has already sent the response or reported the failure.
+                        Ok(Some(())) | Err(_) => {}
+                        Ok(None) => task::spawn_handler(lane, running),
+                    }
+                }
+                None => {
+                    shared.counters.add(Count::RequestBusy);
+                    // If the queue is full too, the caller times out.
+                    let _is_queued =
+                        connection.send(Kind::NoResponse, id, &NoResponseReason::Busy.encode());
                 }
             }
-            None => {
-                shared.counters.add(Count::QuestionBusy);
-                // If the queue is full too, the caller times out.
-                let _full = connection.say(Kind::Unanswered, id, &Silence::Busy.encode());
-            }
-        },
+        }
         Kind::Ping => {
             // If the queue is full, the peer is not reading and the connection is dead.
-            let _full = connection.say(Kind::Pong, 0, b"");
+            let _is_queued = connection.send(Kind::Pong, 0, b"");
         }
-        Kind::Hello | Kind::Refusal | Kind::Answer | Kind::Unanswered | Kind::Pong | Kind::Part => {
+        Kind::Hello
+        | Kind::Refusal
+        | Kind::Response
+        | Kind::NoResponse
+        | Kind::Pong
+        | Kind::Part => {
             return Err(FrameError::Unexpected);
         }
     }
@@ -329,17 +365,17 @@ fn take(
 }
 
 /// A running request. If it is dropped without a response, it reports a failure to the caller.
-struct Answering {
+struct RunningRequest {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     lane: Lane,
     connection: Arc<Connection>,
     id: u64,
     bytes: usize,
-    is_answered: bool,
+    has_responded: bool,
 }
 
-impl Answering {
+impl RunningRequest {
     fn begin(
         shared: &Arc<Shared>,
         peer: &Arc<Peer>,
@@ -348,9 +384,10 @@ impl Answering {
         id: u64,
         bytes: usize,
     ) -> Option<Self> {
-        if !peer.inbound.of(lane).begin(bytes) {
+        if !peer.inbound.of(lane).try_reserve(bytes) {
             return None;
         }
+
         connection.running.fetch_add(1, Ordering::AcqRel);
         Some(Self {
             shared: Arc::clone(shared),
@@ -359,7 +396,7 @@ impl Answering {
             connection: Arc::clone(connection),
             id,
             bytes,
-            is_answered: false,
+            has_responded: false,
         })
     }
 
@@ -368,21 +405,27 @@ impl Answering {
     }
 
     async fn run(mut self, from: NodeId, body: Vec<u8>) {
-        let answer = self.shared.inbox.question(from, self.lane, body).await;
-        self.is_answered = self.is_cut() || self.connection.say(Kind::Answer, self.id, &answer);
+        let response = self.shared.inbox.question(from, self.lane, body).await;
+        self.has_responded =
+            self.is_cut() || self.connection.send(Kind::Response, self.id, &response);
     }
 }
 
-impl Drop for Answering {
+impl Drop for RunningRequest {
     fn drop(&mut self) {
-        if !self.is_answered && !self.is_cut() {
+        if !self.has_responded && !self.is_cut() {
             self.shared.counters.add(Count::HandlerFailed);
-            let _full = self
-                .connection
-                .say(Kind::Unanswered, self.id, &Silence::Failed.encode());
+            let _is_queued = self.connection.send(
+                Kind::NoResponse,
+                self.id,
+                &NoResponseReason::Failed.encode(),
+            );
         }
-        self.peer.inbound.of(self.lane).end(self.bytes);
+
+        self.peer.inbound.of(self.lane).release(self.bytes);
         self.connection.running.fetch_sub(1, Ordering::AcqRel);
+
+        // The writer of a closing connection waits for the last running request.
         if self.connection.is_closing.load(Ordering::Acquire) {
             self.connection.wake.notify_one();
         }

@@ -16,7 +16,7 @@ use crate::wire::hello::{Hello, Refusal};
 use crate::wire::{Frame, FrameError, Kind};
 use ringfort_base::time;
 
-/// Size of the read buffer: one TLS record.
+/// The size of the read buffer, which holds one TLS record.
 const PEER_READ_BYTES: usize = 16 * 1024;
 /// How long sent bytes may stay unacknowledged by the other kernel before the connection is given
 /// up.
@@ -24,7 +24,7 @@ const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(super) enum Disconnect {
     #[error("the other side closed the connection")]
     Closed,
     /// An error of the operating system or of TLS.
@@ -48,31 +48,37 @@ pub(super) struct Stream<S> {
 }
 
 pub(super) struct Reader<S> {
-    from: ReadHalf<S>,
+    source: ReadHalf<S>,
     decoder: Decoder,
     chunk: Box<[u8]>,
-    /// `chunk[at..end]` is not decoded yet.
-    at: usize,
+    /// `chunk[start..end]` is not decoded yet.
+    start: usize,
     end: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     pub(super) fn new(stream: S) -> Self {
-        let (from, writer) = tokio::io::split(stream);
+        let (source, writer) = tokio::io::split(stream);
         let chunk = vec![0; PEER_READ_BYTES].into_boxed_slice();
         Self {
             reader: Reader {
-                from,
+                source,
                 decoder: Decoder::default(),
                 chunk,
-                at: 0,
+                start: 0,
                 end: 0,
             },
             writer,
         }
     }
 
-    pub(super) async fn say(&mut self, kind: Kind, id: u64, body: &[u8]) -> Result<(), Ended> {
+    /// Writes and flushes one message, without a send queue.
+    pub(super) async fn send(
+        &mut self,
+        kind: Kind,
+        id: u64,
+        body: &[u8],
+    ) -> Result<(), Disconnect> {
         let frame = wire::encode(kind, id, body).ok_or(FrameError::TooLong {
             length: 0,
             max: wire::BODY_BYTES_MAX,
@@ -81,13 +87,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         Ok(self.writer.flush().await?)
     }
 
-    pub(super) async fn greet(&mut self, hello: &Hello) -> Result<(), Ended> {
-        self.say(Kind::Hello, 0, &hello.encode()).await
+    pub(super) async fn send_hello(&mut self, hello: &Hello) -> Result<(), Disconnect> {
+        self.send(Kind::Hello, 0, &hello.encode()).await
     }
 
     /// Sends a refusal, if the caller is still connected, and closes the connection.
     pub(super) async fn refuse(mut self, refusal: &Refusal) {
-        if self.say(Kind::Refusal, 0, &refusal.encode()).await.is_ok() {
+        if self.send(Kind::Refusal, 0, &refusal.encode()).await.is_ok() {
             self.close().await;
         }
     }
@@ -96,9 +102,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// incoming bytes, because closing a socket with unread bytes resets the connection and
     /// discards sent data.
     pub(super) async fn close(mut self) {
-        let _gone = self.writer.shutdown().await;
+        let _ignored = self.writer.shutdown().await;
         for _ in 0..4 {
-            if !matches!(self.reader.from.read(&mut self.reader.chunk).await, Ok(1..)) {
+            if !matches!(
+                self.reader.source.read(&mut self.reader.chunk).await,
+                Ok(1..)
+            ) {
                 return;
             }
         }
@@ -106,26 +115,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 }
 
 impl<S: AsyncRead> Reader<S> {
-    /// Cancellation safe.
-    pub(super) async fn next(&mut self) -> Result<Frame, Ended> {
-        self.next_heard(&LastReceived::default()).await
+    /// Receives the next frame. This method is cancellation safe.
+    pub(super) async fn next(&mut self) -> Result<Frame, Disconnect> {
+        self.next_tracked(&LastReceived::default()).await
     }
 
-    /// Like [`Self::next`], and records in `heard` when bytes arrive.
-    pub(super) async fn next_heard(&mut self, heard: &LastReceived) -> Result<Frame, Ended> {
+    /// Like [`Self::next`], and records in `last_received` when bytes arrive.
+    pub(super) async fn next_tracked(
+        &mut self,
+        last_received: &LastReceived,
+    ) -> Result<Frame, Disconnect> {
         let mut has_read = false;
         loop {
-            let mut rest = self.chunk.get(self.at..self.end).unwrap_or_default();
+            let mut rest = self.chunk.get(self.start..self.end).unwrap_or_default();
             let frame = self.decoder.next(&mut rest)?;
-            self.at = self.end - rest.len();
+            self.start = self.end - rest.len();
             if let Some(frame) = frame {
                 return Ok(frame);
             }
-            if std::mem::replace(&mut has_read, true) {
-                heard.note_long_frame();
+
+            // A frame that needs more than one read counts as long.
+            if has_read {
+                last_received.note_long_frame();
             }
-            (self.at, self.end) = (0, 0);
-            self.end = match self.from.read(&mut self.chunk).await {
+            has_read = true;
+
+            (self.start, self.end) = (0, 0);
+            self.end = match self.source.read(&mut self.chunk).await {
                 // TLS reports a close without `close_notify` as an error. The framing detects
                 // truncation itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
@@ -133,9 +149,9 @@ impl<S: AsyncRead> Reader<S> {
             };
             if self.end == 0 {
                 self.decoder.end()?;
-                return Err(Ended::Closed);
+                return Err(Disconnect::Closed);
             }
-            heard.now();
+            last_received.record();
         }
     }
 
@@ -145,10 +161,11 @@ impl<S: AsyncRead> Reader<S> {
     }
 }
 
+/// When bytes last arrived on a lane, shared between tasks without a lock.
 #[derive(Debug)]
 pub(super) struct LastReceived {
-    began: Instant,
-    /// Microseconds since `began`. 0 means never.
+    origin: Instant,
+    /// The time of the last arrival, in microseconds since `origin`. 0 means never.
     last_us: AtomicU64,
     /// When a frame was last seen to be only partly transferred, in either direction.
     long_frame_us: AtomicU64,
@@ -157,7 +174,7 @@ pub(super) struct LastReceived {
 impl Default for LastReceived {
     fn default() -> Self {
         Self {
-            began: time::mono(),
+            origin: time::mono(),
             last_us: AtomicU64::new(0),
             long_frame_us: AtomicU64::new(0),
         }
@@ -165,8 +182,8 @@ impl Default for LastReceived {
 }
 
 impl LastReceived {
-    pub(super) fn now(&self) {
-        let us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn record(&self) {
+        let us = u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.last_us.store(us.max(1), Ordering::Relaxed);
     }
 
@@ -176,22 +193,23 @@ impl LastReceived {
             .store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    pub(super) fn has_long_frame_within(&self, time: Duration) -> bool {
+    pub(super) fn has_long_frame_within(&self, window: Duration) -> bool {
         match self.long_frame_us.load(Ordering::Relaxed) {
             0 => false,
-            us => (self.began + Duration::from_micros(us)).elapsed() < time,
+            us => (self.origin + Duration::from_micros(us)).elapsed() < window,
         }
     }
 
     pub(super) fn last(&self) -> Option<Instant> {
         match self.last_us.load(Ordering::Relaxed) {
             0 => None,
-            us => Some(self.began + Duration::from_micros(us)),
+            us => Some(self.origin + Duration::from_micros(us)),
         }
     }
 
-    pub(super) fn ago(&self) -> Duration {
-        time::mono().saturating_duration_since(self.last().unwrap_or(self.began))
+    /// The time since the last arrival, or since the creation of `self` if there was none.
+    pub(super) fn elapsed(&self) -> Duration {
+        time::mono().saturating_duration_since(self.last().unwrap_or(self.origin))
     }
 }
 
@@ -201,20 +219,20 @@ pub(super) trait Queue {
     fn take(&self, batch: &mut Vec<u8>) -> bool;
     /// Whether nothing more will be queued.
     fn is_done(&self) -> bool;
-    /// Notified when the queue stops being empty, and when it is done.
+    /// The signal that the queue has stopped being empty, or is done.
     fn wake(&self) -> &Notify;
 }
 
 /// Writes the queue in batches until it is done.
 pub(super) async fn write<S: AsyncWrite>(
-    to: &mut WriteHalf<S>,
+    writer: &mut WriteHalf<S>,
     queue: &impl Queue,
-) -> Result<(), Ended> {
+) -> Result<(), Disconnect> {
     let mut batch = Vec::new();
     loop {
         if queue.take(&mut batch) {
-            to.write_all(&batch).await?;
-            to.flush().await?;
+            writer.write_all(&batch).await?;
+            writer.flush().await?;
         } else if queue.is_done() {
             return Ok(());
         } else {
@@ -226,7 +244,7 @@ pub(super) async fn write<S: AsyncWrite>(
 }
 
 /// Disables Nagle's algorithm and limits how long sent bytes may stay unacknowledged.
-pub(super) fn tune(tcp: &TcpStream) -> io::Result<()> {
+pub(super) fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let unacked_ms = u32::try_from(PEER_UNACKED_MAX.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(tcp, unacked_ms)?;
@@ -237,7 +255,7 @@ pub(super) fn tune(tcp: &TcpStream) -> io::Result<()> {
 mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
-    use super::tune;
+    use super::configure_socket;
 
     #[tokio::test]
     async fn a_connection_of_a_peer_waits_neither_to_send_nor_for_the_dead() {
@@ -245,7 +263,7 @@ mod tests {
         let tcp = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        tune(&tcp).unwrap();
+        configure_socket(&tcp).unwrap();
         assert!(tcp.nodelay().unwrap());
         assert_eq!(rustix::net::sockopt::tcp_user_timeout(&tcp).unwrap(), 2000);
     }

@@ -137,11 +137,11 @@ impl Inbox for Tray {
         .boxed()
     }
 
-    fn has_its_key(&self, _proof: &crate::tls::pins::Proof) -> bool {
+    fn is_key_trusted(&self, _proof: &crate::tls::pins::Proof) -> bool {
         true
     }
 
-    fn may_speak(&self, node: NodeId) -> bool {
+    fn may_use_control_lane(&self, node: NodeId) -> bool {
         node.0 >= 100
     }
 

@@ -11,14 +11,17 @@ pub enum Kind {
     /// The machine is up, but nothing listens on the port.
     Refused,
     /// No machine has that address, or there is no route to it.
-    NobodyThere,
+    Unreachable,
+    /// Name resolution or the TCP connection timed out.
     NoAnswer,
     /// TCP connected, but the handshake timed out.
     Mute,
+    /// Another node is at that address, or the certificate is invalid.
     Stranger,
-    /// It names this cluster, but its key or its authority is not trusted.
+    /// The certificate names this cluster, but its key or its authority is not trusted.
     Untrusted,
-    /// Ringfort runs there, but does not know this machine, as in the first moment of its start.
+    /// Ringfort runs at that address, but does not know this machine, as in the first moment of its
+    /// start.
     NotAdmitted,
     /// This machine cannot open more connections.
     Here,
@@ -26,6 +29,7 @@ pub enum Kind {
     Other,
 }
 
+/// Why a lane has no connection, with a text for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub kind: Kind,
@@ -39,7 +43,7 @@ impl fmt::Display for Trouble {
 }
 
 impl Trouble {
-    /// The end of an established connection.
+    /// Describes the end of an established connection.
     pub(super) fn ended(why: &impl fmt::Display) -> Self {
         Self {
             kind: Kind::Other,
@@ -51,10 +55,16 @@ impl Trouble {
 impl From<&DialError> for Trouble {
     fn from(error: &DialError) -> Self {
         let kind = match error {
-            DialError::Connect { source, .. } => of_connect(source),
-            DialError::Timeout { nobody: true, .. } => Kind::NobodyThere,
-            DialError::Timeout { nobody: false, .. } => Kind::NoAnswer,
-            DialError::Mute(_) => Kind::Mute,
+            DialError::Connect { source, .. } => classify_connect_error(source),
+            DialError::Timeout {
+                is_unassigned: true,
+                ..
+            } => Kind::Unreachable,
+            DialError::Timeout {
+                is_unassigned: false,
+                ..
+            } => Kind::NoAnswer,
+            DialError::HandshakeTimeout(_) => Kind::Mute,
             DialError::OtherNode { .. } => Kind::Stranger,
             DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
             DialError::Resolve(_) => Kind::NoSuchName,
@@ -63,7 +73,7 @@ impl From<&DialError> for Trouble {
             }
             DialError::NoAddress
             | DialError::Refused(_)
-            | DialError::Ended(_)
+            | DialError::HelloFailed(_)
             | DialError::EarlierIncarnation(_)
             | DialError::Cut => Kind::Other,
         };
@@ -74,17 +84,18 @@ impl From<&DialError> for Trouble {
     }
 }
 
-fn of_connect(source: &io::Error) -> Kind {
-    let known = [
-        (io::ErrorKind::ConnectionRefused, Kind::Refused),
-        (io::ErrorKind::HostUnreachable, Kind::NobodyThere),
-        (io::ErrorKind::NetworkUnreachable, Kind::NobodyThere),
-        (io::ErrorKind::TimedOut, Kind::NoAnswer),
-        (io::ErrorKind::AddrNotAvailable, Kind::Here),
-    ];
+fn classify_connect_error(source: &io::Error) -> Kind {
     if tls::is_bad_certificate(source) {
         return Kind::Stranger;
     }
+
+    let known = [
+        (io::ErrorKind::ConnectionRefused, Kind::Refused),
+        (io::ErrorKind::HostUnreachable, Kind::Unreachable),
+        (io::ErrorKind::NetworkUnreachable, Kind::Unreachable),
+        (io::ErrorKind::TimedOut, Kind::NoAnswer),
+        (io::ErrorKind::AddrNotAvailable, Kind::Here),
+    ];
     known
         .into_iter()
         .find(|(kind, _)| *kind == source.kind())
@@ -113,27 +124,27 @@ mod tests {
         );
         assert_eq!(
             kind(connect(io::ErrorKind::HostUnreachable)),
-            Kind::NobodyThere
+            Kind::Unreachable
         );
         assert_eq!(kind(connect(io::ErrorKind::AddrNotAvailable)), Kind::Here);
         assert_eq!(kind(connect(io::ErrorKind::ConnectionReset)), Kind::Other);
         assert_eq!(
             kind(DialError::Timeout {
                 address: "a:1".into(),
-                nobody: true,
+                is_unassigned: true,
                 by: None
             }),
-            Kind::NobodyThere
+            Kind::Unreachable
         );
         assert_eq!(
             kind(DialError::Timeout {
                 address: "a:1".into(),
-                nobody: false,
+                is_unassigned: false,
                 by: None
             }),
             Kind::NoAnswer
         );
-        assert_eq!(kind(DialError::Mute(address)), Kind::Mute);
+        assert_eq!(kind(DialError::HandshakeTimeout(address)), Kind::Mute);
         assert_eq!(
             kind(DialError::OtherNode {
                 address,
@@ -143,7 +154,7 @@ mod tests {
         );
         let late = DialError::Timeout {
             address: "a:1".into(),
-            nobody: false,
+            is_unassigned: false,
             by: Some("vpn0".into()),
         };
         assert_eq!(
@@ -151,7 +162,7 @@ mod tests {
             "a:1 does not answer (asked by the interface vpn0)"
         );
         assert_eq!(
-            Trouble::from(&DialError::Mute(address)).text,
+            Trouble::from(&DialError::HandshakeTimeout(address)).text,
             "10.0.0.3:7400 takes connections and says nothing"
         );
     }

@@ -21,7 +21,7 @@ pub enum Met {
 
 impl Met {
     /// Adds the listening port if `known` has the same IP address.
-    fn or_at(self, known: Option<SocketAddr>) -> Self {
+    fn with_known_port(self, known: Option<SocketAddr>) -> Self {
         match (self, known) {
             (Self::From(from), Some(known)) if known.ip().to_canonical() == from.to_canonical() => {
                 Self::At(known)
@@ -58,39 +58,46 @@ pub enum DuplicateNode {
 }
 
 impl Shared {
-    /// Admits this incarnation of a peer, seen at `there`. Otherwise reports the duplicate and
-    /// returns the text of the refusal.
+    /// Admits this incarnation of a peer, which was seen at `seen_at`. Otherwise it reports the
+    /// duplicate and returns the text of the refusal.
     pub(super) fn admit(
         &self,
         peer: &Peer,
         incarnation: Option<Incarnation>,
-        there: Met,
+        seen_at: Met,
     ) -> Result<(), String> {
-        let listens = peer.listens_at();
-        let counted = peer.incarnations.counts();
+        let listen_address = peer.listen_address();
+        let current = peer.incarnations.current();
         let is_silent = || {
-            peer.last_heard()
-                .is_none_or(|heard| heard.elapsed() >= self.twin_remembered)
+            peer.last_received()
+                .is_none_or(|last| last.elapsed() >= self.twin_timeout)
         };
+
         if peer.incarnations.admit(incarnation, is_silent) {
-            if counted.is_some_and(|counted| Some(counted) != incarnation) && listens.is_some() {
-                *peer.before() = listens;
+            // Remember the address of a replaced incarnation, to name it if it connects again.
+            if current.is_some_and(|current| Some(current) != incarnation)
+                && listen_address.is_some()
+            {
+                *peer.previous_address() = listen_address;
             }
             return Ok(());
         }
+
         let node = peer.node;
-        let before = *peer.before();
-        // A connection to the earlier incarnation may still be open.
-        let listens = listens
-            .filter(|listens| Some(*listens) != before)
+        let previous_address = *peer.previous_address();
+        // Ignore the previous address, because a connection to the earlier incarnation may still be
+        // open.
+        let listen_address = listen_address
+            .filter(|listen_address| Some(*listen_address) != previous_address)
             .map(Met::At);
-        let other = listens.or_else(|| peer.calls_from().map(Met::From));
+        let other = listen_address.or_else(|| peer.source_ip().map(Met::From));
         let place = other
             .map(|other| format!("at {other} and "))
             .unwrap_or_default();
+
         self.inbox.twin(DuplicateNode::Refused {
             node,
-            there: there.or_at(before),
+            there: seen_at.with_known_port(previous_address),
             other,
         });
         Err(format!(
@@ -100,22 +107,22 @@ impl Shared {
 }
 
 impl Peer {
-    fn before(&self) -> MutexGuard<'_, Option<SocketAddr>> {
-        self.before.lock()
+    fn previous_address(&self) -> MutexGuard<'_, Option<SocketAddr>> {
+        self.previous_address.lock()
     }
 
     /// The remote address of this node's connections to the peer.
-    pub(super) fn listens_at(&self) -> Option<SocketAddr> {
+    pub(super) fn listen_address(&self) -> Option<SocketAddr> {
         Lane::ALL
             .into_iter()
-            .find_map(|lane| self.out.of(lane).seen().address)
+            .find_map(|lane| self.out.of(lane).status().address)
     }
 
     /// The source address of the peer's connections to this node.
-    fn calls_from(&self) -> Option<IpAddr> {
+    fn source_ip(&self) -> Option<IpAddr> {
         Lane::ALL
             .into_iter()
-            .find_map(|lane| self.inbound.of(lane).from())
+            .find_map(|lane| self.inbound.of(lane).source_ip())
     }
 }
 
@@ -127,14 +134,23 @@ mod tests {
     fn who_called_is_named_by_the_port_at_which_its_machine_listens_and_by_that_of_no_other() {
         let from = |text: &str| Met::From(text.parse().unwrap());
         let known = Some("10.0.0.3:7400".parse().unwrap());
-        assert_eq!(from("10.0.0.3").or_at(known).to_string(), "10.0.0.3:7400");
         assert_eq!(
-            from("::ffff:10.0.0.3").or_at(known).to_string(),
+            from("10.0.0.3").with_known_port(known).to_string(),
             "10.0.0.3:7400"
         );
-        assert_eq!(from("10.0.0.4").or_at(known).to_string(), "10.0.0.4");
-        assert_eq!(from("::ffff:10.0.0.3").or_at(None).to_string(), "10.0.0.3");
+        assert_eq!(
+            from("::ffff:10.0.0.3").with_known_port(known).to_string(),
+            "10.0.0.3:7400"
+        );
+        assert_eq!(
+            from("10.0.0.4").with_known_port(known).to_string(),
+            "10.0.0.4"
+        );
+        assert_eq!(
+            from("::ffff:10.0.0.3").with_known_port(None).to_string(),
+            "10.0.0.3"
+        );
         let at = Met::At("10.0.0.9:7400".parse().unwrap());
-        assert_eq!(at.or_at(known), at);
+        assert_eq!(at.with_known_port(known), at);
     }
 }

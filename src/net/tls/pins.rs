@@ -1,5 +1,5 @@
 //! Checks a peer's key against the pins of the control state. Every member has the authority's key,
-//! so a valid certificate proves only that its holder once had the disk of one.
+//! so a valid certificate proves only that its holder once had access to a member's disk.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;
@@ -31,24 +31,24 @@ impl Voucher for Certificate {
 impl Proof {
     pub(crate) fn of(session: &CommonState) -> Self {
         let chain = session.peer_certificates().unwrap_or_default();
-        // The second one is the authority's.
-        let of_nodes = chain
+        // Skip the second certificate, which is the authority's.
+        let node_certificates = chain
             .iter()
             .take(1)
             .chain(chain.iter().skip(2).take(VOUCHERS_MAX));
         Self(
-            of_nodes
+            node_certificates
                 .map_while(|der| certificate::of_node(der))
                 .map(Certificate)
                 .collect(),
         )
     }
 
+    /// Whether `state` accepts the peer's key as that of the node which its certificate names.
     pub fn holds_in(&self, state: &State) -> bool {
-        self.0
-            .split_first()
-            .is_some_and(|(Certificate(own), vouchers)| {
-                state.is_key_of(own.node, &own.key, vouchers)
-            })
+        let Some((Certificate(own), vouchers)) = self.0.split_first() else {
+            return false;
+        };
+        state.is_key_of(own.node, &own.key, vouchers)
     }
 }

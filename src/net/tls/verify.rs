@@ -11,34 +11,33 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 
 use ringfort_base::checksum;
 
-/// What a server showed, and the name that the client asked for.
-pub struct Shown<'a> {
+/// The certificates that a server presented, and the name that the client expects.
+pub struct ServerChain<'a> {
     pub certificate: &'a CertificateDer<'a>,
     pub intermediates: &'a [CertificateDer<'a>],
     pub name: &'a ServerName<'a>,
     pub now: UnixTime,
 }
 
-impl Shown<'_> {
+impl ServerChain<'_> {
     /// Takes the certificate with this SHA-256 out of the chain, as the only authority.
     pub fn authority(&self, sha256: [u8; 32]) -> Result<RootCertStore, Error> {
         let mut chain = self.intermediates.iter().chain([self.certificate]);
-        let authority = chain.find(|shown| checksum::sha256(&[shown]) == sha256);
+        let authority = chain
+            .find(|der| checksum::sha256(&[der]) == sha256)
+            .ok_or(CertificateError::UnknownIssuer)?;
+
         let mut roots = RootCertStore::empty();
-        roots.add(
-            authority
-                .ok_or(CertificateError::UnknownIssuer)?
-                .clone()
-                .into_owned(),
-        )?;
+        roots.add(authority.clone().into_owned())?;
         Ok(roots)
     }
 }
 
-type Check = dyn Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync;
+type ChainCheck = dyn Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync;
 
+/// Builds a verifier that accepts the servers whose chain passes `check`.
 pub fn servers_by(
-    check: impl Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
+    check: impl Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
 ) -> Arc<dyn ServerCertVerifier> {
     let algorithms = crate::tls::provider().signature_verification_algorithms;
     Arc::new(Verifier {
@@ -48,7 +47,7 @@ pub fn servers_by(
 }
 
 struct Verifier {
-    check: Box<Check>,
+    check: Box<ChainCheck>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -67,7 +66,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        (self.check)(&Shown {
+        (self.check)(&ServerChain {
             certificate,
             intermediates,
             name,

@@ -2,10 +2,12 @@
 //! change. Later releases may append bytes, which earlier ones skip.
 //!
 //! ```text
-//! Hello    0 u16 lowest version   2 u16 highest   4 u64 features asked for   12 u64 features had   20 u8 purpose
-//!          21 u64 starts   29 u64 random: the incarnation, which guests and crash senders omit
-//! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features had         12 u8 reason          13 text
+//! Hello    0 u16 lowest version   2 u16 highest   4 u64 required features   12 u64 features
+//!          20 u8 purpose   21 u64 start   29 u64 draw
+//! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features   12 u8 reason   13 text
 //! ```
+//!
+//! `start` and `draw` are the incarnation, which guests and crash senders omit.
 
 use crate::wire::{FrameError, Lane};
 
@@ -16,13 +18,13 @@ const REFUSAL_TEXT_BYTES_MAX: usize = 256;
 pub struct Versions {
     pub lowest: u16,
     pub highest: u16,
-    /// Supported features, one bit each.
+    /// The supported features, one bit each.
     pub features: u64,
     /// The features that a peer must support too.
     pub required: u64,
 }
 
-/// This release.
+/// The versions and features of this release.
 pub const VERSIONS: Versions = Versions {
     lowest: 1,
     highest: 1,
@@ -36,6 +38,7 @@ pub const VERSIONS: Versions = Versions {
 pub struct Incarnation {
     /// A start counter, kept in the node's directory.
     pub start: u64,
+    /// A random number.
     pub draw: u64,
 }
 
@@ -56,7 +59,7 @@ pub enum Purpose {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub versions: Versions,
-    /// The reply repeats it.
+    /// The purpose of the connection, which the reply repeats.
     pub purpose: Purpose,
     /// The sender's incarnation.
     pub incarnation: Option<Incarnation>,
@@ -98,6 +101,7 @@ impl Versions {
                 self.lowest, self.highest, theirs.lowest, theirs.highest
             ));
         }
+
         let unknown = theirs.required & !self.features;
         let missing = self.required & !theirs.features;
         if unknown | missing != 0 {
@@ -139,10 +143,12 @@ impl Hello {
             features,
             required,
         } = self.versions;
+
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
         body.extend(required.to_le_bytes());
         body.extend(features.to_le_bytes());
         body.push(self.purpose.code());
+
         if let Some(Incarnation { start, draw }) = self.incarnation {
             body.extend(start.to_le_bytes());
             body.extend(draw.to_le_bytes());
@@ -159,12 +165,17 @@ impl Hello {
             features: u64::from_le_bytes(take(&mut rest)?),
         };
         let [purpose] = take(&mut rest)?;
+
         let start = take(&mut rest).ok();
         let draw = take(&mut rest).ok();
-        let incarnation = start
-            .zip(draw)
-            .map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
-        let incarnation = incarnation.map(|(start, draw)| Incarnation { start, draw });
+        let incarnation = match (start, draw) {
+            (Some(start), Some(draw)) => Some(Incarnation {
+                start: u64::from_le_bytes(start),
+                draw: u64::from_le_bytes(draw),
+            }),
+            _ => None,
+        };
+
         Ok(Self {
             versions,
             purpose: Purpose::from_code(purpose),
@@ -205,6 +216,7 @@ impl Refusal {
             features,
             required: _,
         } = self.versions;
+
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
         body.extend(features.to_le_bytes());
         body.push(self.reason.code());
@@ -212,7 +224,7 @@ impl Refusal {
         body
     }
 
-    /// Replaces control characters, so that the text is safe for a terminal.
+    /// Decodes a refusal. It replaces control characters, so that the text is safe for a terminal.
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {
@@ -221,16 +233,19 @@ impl Refusal {
             features: u64::from_le_bytes(take(&mut rest)?),
             required: 0,
         };
+
         let [code] = take(&mut rest)?;
         let reason = Reason::ALL
             .into_iter()
             .find(|reason| reason.code() == code)
             .unwrap_or(Reason::Other);
+
         let text = String::from_utf8_lossy(rest.get(..REFUSAL_TEXT_BYTES_MAX).unwrap_or(rest));
         let text = text
             .chars()
             .map(|c| if c.is_control() { '\u{fffd}' } else { c })
             .collect();
+
         Ok(Self {
             versions,
             reason,
@@ -240,7 +255,7 @@ impl Refusal {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FrameError> {
-    let (bytes, behind) = rest.split_first_chunk::<N>().ok_or(FrameError::Hello)?;
-    *rest = behind;
+    let (bytes, remainder) = rest.split_first_chunk::<N>().ok_or(FrameError::Hello)?;
+    *rest = remainder;
     Ok(*bytes)
 }

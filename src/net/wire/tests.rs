@@ -6,7 +6,8 @@ use proptest::proptest;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions};
 use crate::wire::{
-    BODY_BYTES_MAX, Frame, FrameError, Kind, Lane, Piece, SHORT_HEAD, Silence, encode, first_len,
+    BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, Kind, Lane, NoResponseReason, SHORT_HEAD,
+    encode, first_len,
 };
 use ringfort_base::limits::{
     FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
@@ -38,7 +39,7 @@ fn read_by(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError>
 fn frames_are_these_bytes() {
     let ping = encode(Kind::Ping, 0, b"").unwrap();
     assert_eq!(ping, [6, 0, 0, 0, 1, 7, 162, 23, 59, 249]);
-    let question = encode(Kind::Question, 0x0102, b"put").unwrap();
+    let question = encode(Kind::Request, 0x0102, b"put").unwrap();
     assert_eq!(
         question,
         [
@@ -90,7 +91,7 @@ fn frames_are_these_bytes() {
 fn every_kind_comes_out_as_it_went_in() {
     let whole = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Part);
     let kinds: Vec<_> = whole
-        .map(|kind| (kind, if kind.is_numbered() { u64::MAX - 1 } else { 0 }))
+        .map(|kind| (kind, if kind.has_id() { u64::MAX - 1 } else { 0 }))
         .collect();
     let mut bytes = Vec::new();
     for &(kind, id) in &kinds {
@@ -113,10 +114,10 @@ fn every_kind_comes_out_as_it_went_in() {
     assert_eq!(first_len(b"123"), None);
     assert_eq!(
         (
-            Silence::decode(&Silence::Busy.encode()),
-            Silence::decode(b"")
+            NoResponseReason::decode(&NoResponseReason::Busy.encode()),
+            NoResponseReason::decode(b"")
         ),
-        (Silence::Busy, Silence::Failed)
+        (NoResponseReason::Busy, NoResponseReason::Failed)
     );
 }
 
@@ -138,7 +139,7 @@ fn what_is_no_frame_is_refused_as_soon_as_it_shows() {
     assert_eq!(frame(&[5, 0, 0, 0, 1, 3]), FrameError::TooShort);
     assert_eq!(frame(&[13, 0, 0, 0, 1, 4]), FrameError::TooShort);
     assert_eq!(frame(&[1, 0, 0, 0]), FrameError::TooShort);
-    let whole = encode(Kind::Question, 7, b"body").unwrap();
+    let whole = encode(Kind::Request, 7, b"body").unwrap();
     for len in 1..whole.len() {
         assert_eq!(frame(&whole[..len]), FrameError::Truncated, "{len}");
     }
@@ -157,7 +158,7 @@ fn a_length_is_within_the_limit_of_who_sends() {
     assert_eq!(read(&fits).unwrap().len(), 1);
     let longer = encode(Kind::Message, 0, &vec![1; GUEST_FRAME_BYTES_MAX - 5]).unwrap();
     std::assert_matches!(read(&longer), Err(FrameError::TooLong { .. }));
-    let longest = encode(Kind::Question, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
+    let longest = encode(Kind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
     assert_eq!(longest.len(), PEER_FRAME_BYTES_MAX + 4);
     assert_eq!(encode(Kind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]), None);
     let mut rest = longest.as_slice();
@@ -170,7 +171,7 @@ fn a_length_is_within_the_limit_of_who_sends() {
 #[test]
 fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
     let body: Vec<u8> = (0..=250).cycle().take(2 * BODY_BYTES_MAX + 5).collect();
-    for kind in [Kind::Message, Kind::Question, Kind::Answer] {
+    for kind in [Kind::Message, Kind::Request, Kind::Response] {
         let bytes = encode(kind, 0, &body).unwrap();
         let frames = read_by(trusting(), &bytes).unwrap();
         assert!(
@@ -191,7 +192,7 @@ fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
         );
     }
     assert_eq!(
-        encode(Kind::Answer, 0, &vec![1; PEER_MESSAGE_BYTES_MAX + 1]),
+        encode(Kind::Response, 0, &vec![1; PEER_MESSAGE_BYTES_MAX + 1]),
         None
     );
 }
@@ -199,7 +200,7 @@ fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
 #[test]
 fn parts_are_judged_before_their_bytes_are_taken() {
     let part = |len: usize| {
-        Piece::new(Kind::Part, 0, &vec![7; len])
+        EncodedFrame::new(Kind::Part, 0, &vec![7; len])
             .map(|piece| bytes_of(&piece))
             .unwrap()
     };
@@ -213,7 +214,7 @@ fn parts_are_judged_before_their_bytes_are_taken() {
     for kind in [
         Kind::Hello,
         Kind::Refusal,
-        Kind::Unanswered,
+        Kind::NoResponse,
         Kind::Ping,
         Kind::Pong,
     ] {
@@ -239,7 +240,7 @@ fn parts_are_judged_before_their_bytes_are_taken() {
     std::assert_matches!(too_long, Err(FrameError::TooLong { .. }), "{too_long:?}");
 }
 
-fn bytes_of(piece: &Piece<'_>) -> Vec<u8> {
+fn bytes_of(piece: &EncodedFrame<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     piece.append(&mut bytes);
     bytes

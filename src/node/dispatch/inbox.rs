@@ -21,46 +21,51 @@ use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::message::Vouched;
 
-/// Queued gossip messages: a few for each node of a large cluster.
+/// How many gossip messages may wait: a few for each node of a large cluster.
 const GOSSIP_QUEUE: usize = 256;
 
 /// Receives the messages of all lanes. It is created before the group and the node, and refuses the
 /// requests for either until that is set.
-pub struct Post {
+pub struct NodeInbox {
     group: OnceLock<Group>,
     node: OnceLock<Node>,
     gossip: mpsc::Sender<GossipMessage>,
 }
 
-impl Post {
-    /// Also returns the receiver of gossip messages.
+impl NodeInbox {
+    /// Creates the inbox, and the receiver of its gossip messages.
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
-        let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
+        let (gossip, receiver) = mpsc::channel(GOSSIP_QUEUE);
         (
             Self {
                 group: OnceLock::new(),
                 node: OnceLock::new(),
                 gossip,
             },
-            heard,
+            receiver,
         )
     }
 
-    pub fn group_is(&self, group: Group) {
-        let _first_word_counts = self.group.set(group);
+    /// Starts passing requests to the control group. Only the first call has an effect.
+    pub fn set_group(&self, group: Group) {
+        let _already_set = self.group.set(group);
     }
 
-    pub fn node_is(&self, node: Node) {
-        let _first_word_counts = self.node.set(node);
+    /// Starts passing messages to the node. Only the first call has an effect.
+    pub fn set_node(&self, node: Node) {
+        let _already_set = self.node.set(node);
     }
 }
 
-impl Inbox for Post {
+impl Inbox for NodeInbox {
     fn message(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) {
         match (lane, self.node.get()) {
-            // If the queue is full, the next message repeats the news.
+            // A message may be dropped if the queue is full, because later gossip repeats its
+            // content.
             (wire::Lane::Gossip, _) => drop(self.gossip.try_send((from, body))),
-            (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => node.hear(from, &body),
+            (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => {
+                node.handle_notice(from, &body)
+            }
             (wire::Lane::Requests | wire::Lane::Bulk, None) | (wire::Lane::Control, _) => {}
         }
     }
@@ -71,8 +76,8 @@ impl Inbox for Post {
                 wire::Lane::Control => match self.group.get() {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
-                        // Read after the group has answered, so that the positions cover what the
-                        // answer calls durable.
+                        // Read the positions after the group has responded, so that they cover
+                        // everything that the response reports as durable.
                         let durable_positions = self
                             .node
                             .get()
@@ -86,7 +91,7 @@ impl Inbox for Post {
                     None => Vec::new(),
                 },
                 wire::Lane::Requests | wire::Lane::Bulk => match self.node.get() {
-                    Some(node) => node.answer(from, &body).await,
+                    Some(node) => node.handle_request(from, &body).await,
                     None => refusal_while_starting(&body),
                 },
                 wire::Lane::Gossip => Vec::new(),
@@ -97,7 +102,7 @@ impl Inbox for Post {
     fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match self.node.get() {
-                Some(node) => node.joins.let_in(from, &body).await,
+                Some(node) => node.joins.handle_join_request(from, &body).await,
                 None => join::not_yet(),
             }
         })
@@ -112,28 +117,28 @@ impl Inbox for Post {
         })
     }
 
-    fn has_its_key(&self, proof: &Proof) -> bool {
+    fn is_key_trusted(&self, proof: &Proof) -> bool {
         self.group
             .get()
             .is_some_and(|group| proof.holds_in(&group.state()))
     }
 
-    fn may_speak(&self, node: NodeId) -> bool {
+    fn may_use_control_lane(&self, node: NodeId) -> bool {
         self.group
             .get()
-            .is_some_and(|group| !group.state().is_gone(node) || group.votes(node))
+            .is_some_and(|group| !group.state().is_gone(node) || group.is_voter(node))
     }
 
     fn twin(&self, twin: DuplicateNode) {
-        let said = format!("{twin:?}");
+        let description = format!("{twin:?}");
         // The duplicate keeps reconnecting, so log it only once.
         if self
             .node
             .get()
-            .is_none_or(|node| node.membership.note_twin(twin))
+            .is_none_or(|node| node.membership.record_duplicate_node(twin))
         {
             tracing::error!(
-                twin = said,
+                twin = description,
                 "two machines show the number of one node: a data directory was copied or put back; stop one of them for ever"
             );
         }
@@ -142,9 +147,10 @@ impl Inbox for Post {
     fn removed(&self, node: NodeId) -> Option<String> {
         let group = self.group.get()?;
         let state = group.state();
-        if group.votes(node) {
+        if group.is_voter(node) {
             return None;
         }
+
         let tombstone = state
             .members
             .get(&node)
@@ -156,13 +162,14 @@ impl Inbox for Post {
     }
 
     fn is_removed(&self, by: NodeId, why: &str) {
-        let first = self.node.get().is_some_and(|node| {
+        let is_first_refusal = self.node.get().is_some_and(|node| {
             node.control
                 .departure_reason
                 .set(format!("machine {by} says: {why}"))
                 .is_ok()
         });
-        if first {
+
+        if is_first_refusal {
             tracing::error!(
                 %by,
                 why,
@@ -177,7 +184,7 @@ impl Inbox for Post {
 mod tests {
     use futures_util::FutureExt;
 
-    use super::{Inbox, NodeId, Post, wire};
+    use super::{Inbox, NodeId, NodeInbox, wire};
     use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
 
     #[test]
@@ -195,7 +202,7 @@ mod tests {
             request,
         };
 
-        let response = Post::new()
+        let response = NodeInbox::new()
             .0
             .question(NodeId(2), wire::Lane::Requests, frame.encode())
             .now_or_never()

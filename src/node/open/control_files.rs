@@ -21,8 +21,9 @@ use ringfort_store::repair::journal::JournalRepair;
 /// How long the storage index may take to catch up with the replayed journal.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Replaces the damaged control directory of a member. Call it before the file `memory` is opened,
-/// which records that.
+/// Replaces the damaged control directory of a member. At a first start, it only removes a leftover
+/// copy of the control state. Call it before the file `memory` is opened, because a replacement is
+/// recorded in that file.
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
@@ -30,27 +31,28 @@ pub(super) fn prepare(
 ) -> Result<(), NodeOpenError> {
     let control = dir.sub("control");
     if !identity.born {
-        // It belongs to a node that had this directory before.
+        // An existing copy belongs to a node that had this directory before.
         return copy::remove(&control).map_err(|source| NodeOpenError::Io {
             doing: "removing an old file",
             source,
         });
     }
 
-    if let Some((damage, aside)) =
+    if let Some((damage, kept_as)) =
         salvage::heal_member(&control, birth).map_err(NodeOpenError::Control)?
     {
         tracing::error!(
             %damage,
-            kept_as = %aside.display(),
+            kept_as = %kept_as.display(),
             "the control journal was damaged; this node gets the control state from the others; check its disk"
         );
     }
     Ok(())
 }
 
-/// Refuses a single node whose control files were put back without its data. A new bucket would get
-/// the id, and so the values, of an earlier one. A member gets the missing entries from its peers.
+/// Refuses to start a single node whose control files were restored without its data. A new bucket
+/// would get the id, and so the values, of an earlier one. A node with peers gets the missing
+/// entries from them.
 pub(super) fn refuse_older_state(
     dir: &DataDir,
     state: &State,
@@ -61,14 +63,12 @@ pub(super) fn refuse_older_state(
             .highest_bucket_number()
             .is_some_and(|number| number >= state.next_bucket)
     };
-    if state
+    let member_count = state
         .members
         .keys()
         .filter(|node| state.member(**node).is_some())
-        .count()
-        > 1
-        || !is_older(state)
-    {
+        .count();
+    if member_count > 1 || !is_older(state) {
         return Ok(());
     }
 
@@ -76,12 +76,14 @@ pub(super) fn refuse_older_state(
     let control = dir.sub("control");
     let examine = || recover::examine(&control).map_err(NodeOpenError::Control);
     if is_older(&examine()?.0) {
-        let failed = |source| NodeOpenError::Io {
+        let io_error = |source| NodeOpenError::Io {
             doing: "marking the control directory as outdated",
             source,
         };
-        recover::mark_outdated(&control).map_err(failed)?;
+        recover::mark_outdated(&control).map_err(io_error)?;
     }
+
+    // `examine` fails for a directory that is marked as outdated, which refuses the start.
     examine().map(drop)
 }
 
@@ -93,7 +95,7 @@ pub(super) fn drop_disputed_buckets(
     owner: Owner,
     open_store: impl FnOnce() -> Result<DiskStore, NodeOpenError>,
 ) -> Result<(), NodeOpenError> {
-    let failed = |source| NodeOpenError::Io {
+    let io_error = |source| NodeOpenError::Io {
         doing: "dropping the data of another history",
         source,
     };
@@ -101,7 +103,7 @@ pub(super) fn drop_disputed_buckets(
     let Some(Fork {
         generation,
         first_bucket,
-    }) = Fork::read(&control).map_err(failed)?
+    }) = Fork::read(&control).map_err(io_error)?
     else {
         return Ok(());
     };
@@ -113,15 +115,16 @@ pub(super) fn drop_disputed_buckets(
             thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
         dropped
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            .map_err(failed)?;
+            .map_err(io_error)?;
         drop(store);
-        let aside =
-            JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
-        fs::remove_dir_all(aside).map_err(failed)?;
 
-        // They have rows of the dropped keys, and are built again.
+        let kept_as =
+            JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
+        fs::remove_dir_all(kept_as).map_err(io_error)?;
+
+        // The field indexes have rows of the dropped keys. They are rebuilt after their removal.
         match fs::remove_dir_all(dir.sub("index").join(FIELDS_DIR)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(error)),
             Ok(()) | Err(_) => {}
         }
         tracing::warn!(
@@ -129,21 +132,24 @@ pub(super) fn drop_disputed_buckets(
             "this node has dropped the buckets that only its former history had"
         );
     }
-    Fork::remove(&control).map_err(failed)
+
+    Fork::remove(&control).map_err(io_error)
 }
 
-/// Removals bypass the journal, so only the checkpoint of the close keeps a replay from bringing
-/// the data back.
+/// Drops the buckets and closes the store. Removals bypass the journal, so only the checkpoint that
+/// closing writes keeps a replay from bringing the data back.
 fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
     let dropped = drop_buckets(store, first_bucket);
     store.close();
     dropped.map_err(io::Error::other)?;
-    store
-        .progress()
-        .failure()
-        .map_or(Ok(()), |failure| Err(io::Error::other(failure.reason)))
+
+    match store.progress().failure() {
+        Some(failure) => Err(io::Error::other(failure.reason)),
+        None => Ok(()),
+    }
 }
 
+/// Removes the keys of all buckets whose number is `first_bucket` or higher.
 fn drop_buckets(store: &DiskStore, first_bucket: u32) -> Result<(), StoreError> {
     store
         .progress()

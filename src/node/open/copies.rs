@@ -13,11 +13,11 @@ use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
-/// The nodes that answer at the addresses in the join token, if it is for this node's own cluster.
-/// A member may keep starting with the command that it joined by. Fails if one of them has this
-/// node's id, which means that this machine was cloned from an image of another.
-pub(super) async fn others_there(
-    known: &Identity,
+/// Returns the nodes that respond at the addresses in the join token, if the token is for this
+/// node's own cluster. A member may keep starting with the command that it joined by. Fails if one
+/// of them has this node's id, which means that this machine was cloned from an image of another.
+pub(super) async fn probe_other_nodes(
+    identity: &Identity,
     identity_dir: &Path,
     token: Option<&JoinToken>,
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
@@ -28,30 +28,32 @@ pub(super) async fn others_there(
         // `unused` handles a token of another cluster.
         return Ok(BTreeSet::new());
     }
-    let there = join::identify_nodes(&JoinToken {
+
+    let responders = join::identify_nodes(&JoinToken {
         authority: Authority::read(identity_dir)?.sha256,
         ..token.clone()
     })
     .await;
-    match there.iter().find(|(node, _)| **node == known.node) {
-        Some((node, at)) => Err(NodeOpenError::Double {
+
+    match responders.iter().find(|(node, _)| **node == identity.node) {
+        Some((node, address)) => Err(NodeOpenError::DuplicateNode {
             node: *node,
-            at: at.clone(),
+            at: address.clone(),
         }),
-        None => Ok(there.into_keys().collect()),
+        None => Ok(responders.into_keys().collect()),
     }
 }
 
 /// Refuses a directory that knows no other node although `others` exist. It would serve beside them
 /// as a separate cluster with the same name.
-pub(super) fn refuse_to_be_outgrown(
-    me: NodeId,
+pub(super) fn refuse_outdated_copy(
+    own_id: NodeId,
     others: &BTreeSet<NodeId>,
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
-    let is_alone = state.members.keys().all(|node| *node == me);
-    others
-        .first()
-        .filter(|_| is_alone)
-        .map_or(Ok(()), |other| Err(NodeOpenError::Outgrown(*other)))
+    let is_alone = state.members.keys().all(|node| *node == own_id);
+    match others.first() {
+        Some(other) if is_alone => Err(NodeOpenError::OutdatedCopy(*other)),
+        _ => Ok(()),
+    }
 }

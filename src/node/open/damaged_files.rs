@@ -1,12 +1,11 @@
-//! Handles damage at the start that may have cost any key: in the journal, in the marks, or of the
-//! whole index. The store itself confines damage to tables. A single node refuses to start, because
-//! no peer has the lost data (ADR 8). A node continues if all its partitions have other owners. It
-//! records the loss, renames the files and salvages their intact parts. Peers supply the rest
-//! (`cluster::durability`).
+//! Handles damage, found at a start, that may have cost any key: a damaged journal, damaged marks,
+//! or the loss of the whole index. Damage to single tables is left to the store.
+//!
+//! A single node refuses to start, because no peer has the lost data (ADR 8). A node continues if
+//! all its partitions have other owners. It records the loss, renames the files and salvages their
+//! intact parts. Peers supply the rest (`cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the record and finishes the work.
-
-use std::path::Path;
 
 use crate::open::NodeOpenError;
 use ringfort_base::id::NodeId;
@@ -26,13 +25,14 @@ use ringfort_store::partition::{StoreError, open};
 use ringfort_store::repair;
 use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
-/// Opens the files that record the durable positions of journals, and this node's part in the ring.
-pub(crate) fn open_notes(
+/// Opens the file `memory`, which records the durable positions of journals, and the marks, which
+/// record this node's part in the ring.
+pub(crate) fn open_memory_and_marks(
     dir: &DataDir,
     identity: &Identity,
 ) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
-    let io = |source| NodeOpenError::Io {
+    let io_error = |source| NodeOpenError::Io {
         doing: "reading what is remembered of journals",
         source,
     };
@@ -40,60 +40,69 @@ pub(crate) fn open_notes(
         doing: "replacing the damaged journal",
         source,
     })?;
-    let (memory, aside) = MemoryFile::open(&journal).map_err(io)?;
-    if let Some(aside) = aside {
-        tracing::warn!(kept_as = %aside.display(), "what this node remembered of journals was damaged; the others are asked");
+
+    let (memory, kept_as) = MemoryFile::open(&journal).map_err(io_error)?;
+    if let Some(kept_as) = kept_as {
+        tracing::warn!(kept_as = %kept_as.display(), "what this node remembered of journals was damaged; the others are asked");
     }
-    let gone = identity.born && !journal.join(marks::NAME).exists();
-    let damaged = match MarksFile::open(&journal) {
-        Ok(marks) if !gone => return Ok((memory, marks)),
+
+    let are_marks_missing = identity.born && !journal.join(marks::NAME).exists();
+    let reason = match MarksFile::open(&journal) {
+        Ok(marks) if !are_marks_missing => return Ok((memory, marks)),
         Ok(_) => "the marks of its part in the ring are gone".to_owned(),
         Err(error @ MarksError::Damaged { .. }) => {
-            if !others_have_it(dir, identity) {
+            if !can_be_refilled_offline(dir, identity) {
                 return Err(error.into());
             }
             "the marks of its part in the ring were damaged".to_owned()
         }
         Err(error @ MarksError::Io { .. }) => return Err(error.into()),
     };
-    if others_have_it(dir, identity) {
-        note(&memory, damaged)?;
-        if !gone {
-            let aside = MarksFile::set_aside(&journal)?;
-            tracing::warn!(kept_as = %aside.display(), "damaged marks are set aside");
+
+    if can_be_refilled_offline(dir, identity) {
+        record_loss(&memory, reason)?;
+        if !are_marks_missing {
+            let kept_as = MarksFile::set_aside(&journal)?;
+            tracing::warn!(kept_as = %kept_as.display(), "damaged marks are set aside");
         }
     }
+
     Ok((memory, MarksFile::open(&journal)?))
 }
 
-/// [`can_be_refilled`] for use before the control group is open.
-fn others_have_it(dir: &DataDir, identity: &Identity) -> bool {
+/// Like [`can_be_refilled`], but reads the control state from disk, because the control group is
+/// not open yet.
+fn can_be_refilled_offline(dir: &DataDir, identity: &Identity) -> bool {
     recover::examine(&dir.sub("control")).is_ok_and(|(state, _)| can_be_refilled(&state, identity))
 }
 
+/// Whether peers hold the data of this node, so that it can copy back what it has lost.
 fn can_be_refilled(state: &State, identity: &Identity) -> bool {
-    let members = state
+    let member_count = state
         .members
         .keys()
         .filter(|node| state.member(**node).is_some())
         .count();
-    identity.born && members > 1 && state.layout.has_others(identity.node)
+    identity.born && member_count > 1 && state.layout.has_others(identity.node)
 }
 
-fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
+/// Records a loss of acknowledged data on disk, and keeps the reasons of an earlier loss that is
+/// still recorded.
+fn record_loss(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
     tracing::error!(
         why,
         "this node has lost what it had acked; it gets it back from the others before it serves"
     );
+
     memory
-        .change(|known| {
-            let before = known.loss.take().map(|loss| loss.why);
+        .change(|memory| {
+            let before = memory.loss.take().map(|loss| loss.why);
             let why = match before {
                 Some(before) if before.contains(&why) => before,
                 Some(before) => format!("{before}; {why}"),
                 None => why,
             };
-            known.loss = Some(Loss { why, begun: false });
+            memory.loss = Some(Loss { why, begun: false });
         })
         .map_err(|source| NodeOpenError::Io {
             doing: "noting what is lost",
@@ -113,10 +122,12 @@ pub(crate) fn open_store(
 ) -> Result<(DiskStore, Report), NodeOpenError> {
     let journal = dir.sub("journal");
     let index = dir.sub("index");
-    let opened = look(&journal, &index, owner, on_poison);
+
+    let opened = open::open_dir(&journal, &index, owner, on_poison());
     if !can_be_refilled(state, identity) {
         return Ok(opened?);
     }
+
     let why = match opened {
         Err(OpenError::Journal(error @ JournalError::Corrupt { .. })) => error.to_string(),
         Err(OpenError::Index(error @ IndexError::Corrupt { .. })) => {
@@ -124,51 +135,43 @@ pub(crate) fn open_store(
         }
         opened => return Ok(opened?),
     };
-    note(memory, why)?;
+    record_loss(memory, why)?;
 
     repair::replace_missing_index(&journal, &index)?;
     if let Some(repair) = JournalRepair::plan(&journal, &index)? {
-        let aside = repair.install(&journal, &index, owner)?;
-        tracing::warn!(kept_as = %aside.display(), "the damaged journal is replaced by its readable records");
+        let kept_as = repair.install(&journal, &index, owner)?;
+        tracing::warn!(kept_as = %kept_as.display(), "the damaged journal is replaced by its readable records");
     }
 
-    let (store, report) = look(&journal, &index, owner, on_poison)?;
-    leave_gaps_to_the_refill(&store, state, identity.node).map_err(|error| NodeOpenError::Io {
+    let (store, report) = open::open_dir(&journal, &index, owner, on_poison())?;
+    close_refillable_gaps(&store, state, identity.node).map_err(|error| NodeOpenError::Io {
         doing: "closing gaps",
         source: std::io::Error::other(error),
     })?;
     Ok((store, report))
 }
 
-/// The refill of the whole node brings back every bucket that has another owner. The others keep
-/// their gaps.
-fn leave_gaps_to_the_refill(
+/// Closes the gaps for every bucket that has another owner, because the refill of the whole node
+/// brings those back. Buckets that only this node owns keep their gaps.
+fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,
-    me: NodeId,
+    own_id: NodeId,
 ) -> Result<(), StoreError> {
-    let only_here = |gap: &Gap| {
+    let unreplicated_buckets = |gap: &Gap| {
         let assignment = state.layout.assignment(gap.partition());
         let buckets = state
             .buckets
             .values()
-            .filter(|bucket| assignment.write_owners(bucket.numbers).eq([me]));
+            .filter(|bucket| assignment.write_owners(bucket.numbers).eq([own_id]));
         buckets.map(|bucket| bucket.id).collect()
     };
+
     let closed: Vec<_> = store
         .gaps()
         .all()
         .into_iter()
-        .map(|gap| (gap.clone(), only_here(&gap)))
+        .map(|gap| (gap.clone(), unreplicated_buckets(&gap)))
         .collect();
     store.close_gaps(&closed)
-}
-
-fn look(
-    journal: &Path,
-    index: &Path,
-    owner: Owner,
-    on_poison: &impl Fn() -> OnPoison,
-) -> Result<(DiskStore, Report), OpenError> {
-    open::open_dir(journal, index, owner, on_poison())
 }

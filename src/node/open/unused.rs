@@ -1,9 +1,9 @@
 //! Lets a cluster of one that never stored anything join another cluster. A package starts the
 //! service, and so founds such a cluster, before anybody can give it an invite.
 //!
-//! 1. The machine sends a join request, and saves its new identity in [`STAGED`]. A refusal changes
-//!    nothing.
-//! 2. `node.json` is renamed to [`GIVEN_UP`]. This step is the commit point.
+//! 1. The machine sends a join request, and saves its new identity in [`STAGING_DIR`]. A refusal
+//!    changes nothing.
+//! 2. `node.json` is renamed to [`ABANDONED_IDENTITY_FILE`]. This step is the commit point.
 //! 3. The old files are removed and the new identity is copied in, its `node.json` last. A start
 //!    after a crash repeats this step, with or without a token.
 
@@ -23,111 +23,131 @@ use ringfort_store::identity::Identity;
 use ringfort_store::journal::superblock;
 
 /// A subdirectory that holds the identity in the new cluster until it is installed.
-const STAGED: &str = "joining";
-const WHO: &str = "node.json";
-const GIVEN_UP: &str = "node.given-up";
-/// In the data directory: the token that `ringfort install` left.
+const STAGING_DIR: &str = "joining";
+const IDENTITY_FILE: &str = "node.json";
+/// The name of the old identity file once the change of cluster is committed.
+const ABANDONED_IDENTITY_FILE: &str = "node.given-up";
+/// The file in the data directory in which `ringfort install` leaves the join token.
 const JOIN_FILE: &str = "join";
-/// What belongs to the old cluster. The releases in `slots` belong to the machine: one of them may
-/// be running.
-const EMPTIED: [&str; 7] = [
+/// The subdirectories whose contents belong to the old cluster. `slots` is not among them, because
+/// its releases belong to the machine and one of them may be running.
+const CLUSTER_DIRS: [&str; 7] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles", "identity",
 ];
 
 /// Joins the cluster of the token, if this node's own cluster holds nothing.
 pub(super) async fn join_instead(
     dir: &DataDir,
-    known: &Identity,
+    current: &Identity,
     token: &JoinToken,
     applicant: &Applicant,
 ) -> Result<(Identity, Vec<Neighbour>), NodeOpenError> {
-    if let Some(holds) = what_it_holds(dir, known) {
-        forget_token(dir);
+    if let Some(holds) = reason_to_stay(dir, current) {
+        remove_token_file(dir);
         return Err(NodeOpenError::OtherCluster {
-            cluster: known.cluster,
+            cluster: current.cluster,
             holds,
         });
     }
-    let staged = dir.path().join(STAGED);
+
+    let staged = dir.path().join(STAGING_DIR);
     data_dir::make(&staged)
-        .and_then(|()| sync(dir.path()))
-        .map_err(failed)?;
+        .and_then(|()| sync_dir(dir.path()))
+        .map_err(io_error)?;
     let joined = join::join(&staged, token, applicant)
         .await
         .inspect_err(|error| {
-            // After trouble with the disk the supervisor tries again, and needs the token.
+            // After a disk error the supervisor tries again, and needs the token.
             if !matches!(error, JoinError::Identity(_)) {
-                forget_token(dir);
+                remove_token_file(dir);
             }
         })?;
-    tracing::info!(cluster = %known.cluster, "this cluster of one never stored anything, and is given up");
-    let identity = dir.sub("identity");
-    fs::rename(identity.join(WHO), identity.join(GIVEN_UP)).map_err(failed)?;
-    finish(dir)?;
+
+    tracing::info!(cluster = %current.cluster, "this cluster of one never stored anything, and is given up");
+    let identity_dir = dir.sub("identity");
+    fs::rename(
+        identity_dir.join(IDENTITY_FILE),
+        identity_dir.join(ABANDONED_IDENTITY_FILE),
+    )
+    .map_err(io_error)?;
+    finish_cluster_change(dir)?;
     Ok(joined)
 }
 
-/// Completes a change of cluster that was decided, and cleans up after one that was not. Call it
+/// Completes a change of cluster that was committed, and cleans up after one that was not. Call it
 /// before the identity is read.
-pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
-    let staged = dir.path().join(STAGED);
-    let identity = dir.sub("identity");
+pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> {
+    let staged = dir.path().join(STAGING_DIR);
+    let identity_dir = dir.sub("identity");
     if !staged.exists() {
         return Ok(());
     }
-    let is_there = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(failed);
-    if !is_there(&identity, GIVEN_UP)? {
+
+    let exists = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(io_error);
+    if !exists(&identity_dir, ABANDONED_IDENTITY_FILE)? {
         // Remove the keys of a cluster that this node has not joined. The nonce stays, so that the
         // cluster recognises the machine after a lost response.
-        return empty(&staged, |name| name == NONCE_FILE).map_err(failed);
+        return clear_dir(&staged, |name| name == NONCE_FILE).map_err(io_error);
     }
-    if !is_there(&identity, WHO)? {
-        replace(dir, &staged).map_err(failed)?;
+
+    if !exists(&identity_dir, IDENTITY_FILE)? {
+        install_staged_identity(dir, &staged).map_err(io_error)?;
     }
-    // In this order, so that a crash leaves no nonce behind by which a copy of this directory would
-    // pass for this node.
-    empty(&staged, |_| false).map_err(failed)?;
-    fs::remove_file(identity.join(GIVEN_UP))
-        .and_then(|()| sync(&identity))
-        .map_err(failed)?;
-    fs::remove_dir(&staged).map_err(failed)
+
+    // The staged files are removed before the marker. Otherwise a crash could leave a nonce behind,
+    // with which a copy of this directory could pass for this node.
+    clear_dir(&staged, |_| false).map_err(io_error)?;
+    fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
+        .and_then(|()| sync_dir(&identity_dir))
+        .map_err(io_error)?;
+    fs::remove_dir(&staged).map_err(io_error)
 }
 
-fn replace(dir: &DataDir, staged: &Path) -> io::Result<()> {
-    let identity = dir.sub("identity");
-    let who = fs::read(staged.join(WHO))?;
-    // The decision must be on the disk before anything is removed.
-    sync(&identity)?;
-    for name in EMPTIED {
+/// Removes the old cluster's files and copies the staged identity in. `node.json` comes last,
+/// because its presence shows that this step is complete.
+fn install_staged_identity(dir: &DataDir, staged: &Path) -> io::Result<()> {
+    let identity_dir = dir.sub("identity");
+    let identity_bytes = fs::read(staged.join(IDENTITY_FILE))?;
+
+    // The rename that commits the change must be on disk before anything is removed.
+    sync_dir(&identity_dir)?;
+    for name in CLUSTER_DIRS {
         // The supervisor writes `running.json` meanwhile.
-        empty(&dir.sub(name), |name| {
-            name == GIVEN_UP || name.starts_with("running.json")
+        clear_dir(&dir.sub(name), |name| {
+            name == ABANDONED_IDENTITY_FILE || name.starts_with("running.json")
         })?;
     }
+
     for entry in fs::read_dir(staged)? {
         let entry = entry?;
-        if entry.file_name() != WHO {
-            data_dir::write_whole(&identity.join(entry.file_name()), &fs::read(entry.path())?)?;
+        if entry.file_name() != IDENTITY_FILE {
+            data_dir::write_whole(
+                &identity_dir.join(entry.file_name()),
+                &fs::read(entry.path())?,
+            )?;
         }
     }
-    data_dir::write_whole(&identity.join(WHO), &who)
+    data_dir::write_whole(&identity_dir.join(IDENTITY_FILE), &identity_bytes)
 }
 
-/// Why this node must stay in its cluster, if it must. If in doubt, it stays.
-fn what_it_holds(dir: &DataDir, known: &Identity) -> Option<&'static str> {
-    if known.joined {
+/// Returns why this node must stay in its cluster, or `None` if it may leave. A node whose control
+/// state cannot be read must stay.
+fn reason_to_stay(dir: &DataDir, current: &Identity) -> Option<&'static str> {
+    if current.joined {
         return Some("that cluster has other machines");
     }
+
     let control = dir.sub("control");
     match recover::examine(&control) {
-        Ok((state, _)) if !known.born || state.birth.is_some() => use_of(&state),
-        // Its first start ended before there was a journal.
-        Err(_missing) if !known.born && !control.join(superblock::NAME).exists() => None,
+        Ok((state, _)) if !current.born || state.birth.is_some() => evidence_of_use(&state),
+        // The node's first start ended before it created a journal.
+        Err(_missing) if !current.born && !control.join(superblock::NAME).exists() => None,
         Ok(_) | Err(_) => Some("what it holds cannot be read"),
     }
 }
 
-fn use_of(state: &State) -> Option<&'static str> {
+/// Describes the first sign that the cluster has been used, if there is one.
+fn evidence_of_use(state: &State) -> Option<&'static str> {
     // Ids are never reused, so the counters also reveal removed buckets and members.
     let uses = [
         (state.generation > 0, "its settings were recovered"),
@@ -143,11 +163,11 @@ fn use_of(state: &State) -> Option<&'static str> {
         (!state.invites.is_empty(), "it has invites"),
     ];
     uses.into_iter()
-        .find_map(|(is_so, words)| is_so.then_some(words))
+        .find_map(|(applies, reason)| applies.then_some(reason))
 }
 
-/// A token that stayed would keep this node from starting in its own cluster.
-fn forget_token(dir: &DataDir) {
+/// Removes the token file, which would keep this node from starting in its own cluster.
+fn remove_token_file(dir: &DataDir) {
     let path = dir.path().join(JOIN_FILE);
     match fs::remove_file(&path) {
         Ok(()) => tracing::warn!(
@@ -160,27 +180,31 @@ fn forget_token(dir: &DataDir) {
     }
 }
 
-/// The directory itself stays: it may be a mount point.
-fn empty(dir: &Path, stays: impl Fn(&str) -> bool) -> io::Result<()> {
+/// Removes all entries of `dir` except those that `keep` accepts. The directory itself stays,
+/// because it may be a mount point.
+fn clear_dir(dir: &Path, keep: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if !entry.file_name().to_str().is_some_and(&stays) {
-            let path = entry.path();
-            if entry.file_type()?.is_dir() {
-                fs::remove_dir_all(path)
-            } else {
-                fs::remove_file(path)
-            }?;
+        if entry.file_name().to_str().is_some_and(&keep) {
+            continue;
+        }
+
+        let path = entry.path();
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(path)?;
+        } else {
+            fs::remove_file(path)?;
         }
     }
-    sync(dir)
+
+    sync_dir(dir)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-fn failed(source: io::Error) -> NodeOpenError {
+fn io_error(source: io::Error) -> NodeOpenError {
     NodeOpenError::Io {
         doing: "leaving an unused cluster of one for another cluster",
         source,

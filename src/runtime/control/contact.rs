@@ -57,7 +57,7 @@ impl Control {
         // The group measures the age with a clock that stops during a suspend.
         let age = self
             .group
-            .contact()
+            .contact_age()
             .map(|age| age + pulse::stood_still_within(age));
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
@@ -85,7 +85,7 @@ impl Control {
         while self.age().is_some() {
             if began.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(began) {
                 return Err(NodeError::NoContact {
-                    age: self.group.contact(),
+                    age: self.group.contact_age(),
                 });
             }
             Box::pin(tokio::time::sleep(CONTROL_TICK)).await;

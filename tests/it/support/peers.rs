@@ -27,11 +27,11 @@ impl Inbox for RecordingInbox {
         async { Vec::new() }.boxed()
     }
 
-    fn has_its_key(&self, _proof: &ringfort::net::tls::pins::Proof) -> bool {
+    fn is_key_trusted(&self, _proof: &ringfort::net::tls::pins::Proof) -> bool {
         true
     }
 
-    fn may_speak(&self, _node: NodeId) -> bool {
+    fn may_use_control_lane(&self, _node: NodeId) -> bool {
         false
     }
 

@@ -8,8 +8,8 @@ use std::{fs, thread};
 
 use crate::consensus::{Consensus, Proposal};
 use crate::group::tests::{begin, birth, put};
-use crate::group::{Birth, Group};
-use crate::lane::Nobody;
+use crate::group::{Group, StartMode};
+use crate::lane::NoPeers;
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_proto::access::audit::{Attribution, Via};
@@ -24,8 +24,8 @@ async fn open(dir: &Path) -> Group {
     Group::open(
         dir,
         NodeId(1),
-        Birth::Found(birth(1)),
-        Arc::new(Nobody),
+        StartMode::Found(birth(1)),
+        Arc::new(NoPeers),
         on_poison,
     )
     .await

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::tests::{Cluster, Net, birth, eventually, is_refusal, names, put};
-use crate::group::{Birth, Group, spawn};
-use crate::lane::Nobody;
+use crate::group::{Group, StartMode, spawn};
+use crate::lane::NoPeers;
 use crate::message::{Request, RequestFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
@@ -86,7 +86,7 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
         );
         cluster.heal();
         if fault == 3 {
-            cluster.start(leader, Birth::Known).await;
+            cluster.start(leader, StartMode::Known).await;
         }
         goes_on(&cluster, &[1, 2, 3]).await;
     }
@@ -133,7 +133,7 @@ async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() 
             cluster.isolate(quiet);
         }
         eventually("it hears no leader", || {
-            (!cut_off.0.hears_leader()).then_some(())
+            (!cut_off.0.has_live_leader()).then_some(())
         })
         .await;
         // Long enough for several attempts.
@@ -160,7 +160,7 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why()
     let leader = cluster
         .all()
         .into_iter()
-        .find(|group| group.0.leads().is_some())
+        .find(|group| group.0.leader_ballot().is_some())
         .unwrap();
     // `timeout` polls the proposal before its own timer, so a stalled machine cannot fail this.
     let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("cut")))
@@ -172,7 +172,7 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why()
     for group in cluster.all() {
         eventually("no contact", || {
             group
-                .contact()
+                .contact_age()
                 .is_none_or(|age| age > Duration::from_secs(2))
                 .then_some(())
         })
@@ -202,15 +202,15 @@ async fn a_leader_with_a_slow_disk_is_heard_for_two_seconds_and_says_then_that_i
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let led = cluster.node(leader);
-    eventually("it is heard", || led.0.hears_leader().then_some(())).await;
+    eventually("it is heard", || led.0.has_live_leader().then_some(())).await;
     led.0.log.pretend_stalled(1000);
-    assert!(led.0.hears_leader());
+    assert!(led.0.has_live_leader());
     // Its word counts as a heartbeat: here instead of those that would not come.
     let follower = cluster.node(if leader == 1 { 2 } else { 1 });
-    let ballot = led.0.leads().unwrap();
+    let ballot = led.0.leader_ballot().unwrap();
     cluster.isolate(follower.0.me.0);
     eventually("it hears nobody", || {
-        (!follower.0.hears_leader()).then_some(())
+        (!follower.0.has_live_leader()).then_some(())
     })
     .await;
     let word = |ballot| {
@@ -223,16 +223,16 @@ async fn a_leader_with_a_slow_disk_is_heard_for_two_seconds_and_says_then_that_i
     follower
         .handle(led.0.me, word(Ballot { term: 0, ..ballot }))
         .await;
-    assert!(!follower.0.hears_leader(), "of an earlier term");
+    assert!(!follower.0.has_live_leader(), "of an earlier term");
     follower.handle(led.0.me, word(ballot)).await;
-    assert!(follower.0.hears_leader());
+    assert!(follower.0.has_live_leader());
     // What lasts for two seconds did not begin before the clock did.
     eventually("time to stall", || {
         (Uptime::now().as_millis() > 2001).then_some(())
     })
     .await;
     led.0.log.pretend_stalled(2001);
-    assert!(!led.0.hears_leader());
+    assert!(!led.0.has_live_leader());
     cluster.close();
 }
 
@@ -244,8 +244,8 @@ async fn a_group_that_ends_by_itself_ends_the_process() {
     let opened = Group::open(
         dir.path(),
         NodeId(1),
-        Birth::Found(birth(1)),
-        Arc::new(Nobody),
+        StartMode::Found(birth(1)),
+        Arc::new(NoPeers),
         on_poison,
     )
     .await;

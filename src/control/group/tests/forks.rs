@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::consensus::Consensus;
 use crate::fork::Fork;
-use crate::group::Birth;
+use crate::group::StartMode;
 use crate::group::tests::{Cluster, copy_files, eventually, names, put, recovery};
 use crate::message::{Request, RequestFrame, Response, ResponseFrame};
 use crate::recover;
@@ -15,7 +15,7 @@ use ringfort_proto::control::history::Lineage;
 
 async fn start_and_create(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
     for node in nodes {
-        cluster.start(*node, Birth::Known).await;
+        cluster.start(*node, StartMode::Known).await;
     }
     cluster
         .node(cluster.leader().await)
@@ -48,7 +48,7 @@ async fn forked() -> Cluster {
     start_and_create(&mut cluster, &[1, 2], "notices").await;
     cluster.node(1).propose(put("later")).await.unwrap();
 
-    cluster.start(3, Birth::Known).await;
+    cluster.start(3, StartMode::Known).await;
     cluster
 }
 
@@ -78,7 +78,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         recovery(1, &[]),
     )
     .unwrap();
-    cluster.start(3, Birth::Known).await;
+    cluster.start(3, StartMode::Known).await;
     let (candidates, live) = super::candidates(&[1, 2, 3]);
     for node in [1, 2] {
         cluster.node(3).reconcile(&candidates, &live).await.unwrap();
@@ -99,7 +99,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         );
 
         cluster.net.nodes.lock().remove(&node).unwrap().close();
-        cluster.start(node, Birth::Known).await;
+        cluster.start(node, StartMode::Known).await;
     }
 
     cluster.set_members(&[1, 2, 3]).await;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
 use crate::group::tests::{begin, birth};
-use crate::group::{Birth, Group};
-use crate::lane::Nobody;
+use crate::group::{Group, StartMode};
+use crate::lane::NoPeers;
 use crate::log::record::{Base, Record};
 use crate::message::{
-    CONTROL_WORD_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
+    CONTROL_MESSAGE_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
 };
 use crate::snapshot;
-use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
+use crate::types::{Ballot, EntryContent, EntryId, LogEntry, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::NodeId;
@@ -22,7 +22,7 @@ use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::{Applied, Command, Refused, Session, State, Token, User};
 
-const ID: Id = Id {
+const ID: EntryId = EntryId {
     term: 3,
     node: 2,
     index: 300,
@@ -42,11 +42,13 @@ fn members() -> Members {
 
 /// One record of each kind.
 fn records() -> Vec<Record> {
-    let line = |content| Record::Line(Line { id: ID, content });
+    let line = |content| Record::Line(LogEntry { id: ID, content });
     vec![
-        line(Content::Blank),
-        line(Content::Command(Box::new(Command::RemoveToken { id: 7 }))),
-        line(Content::Members(members())),
+        line(EntryContent::Blank),
+        line(EntryContent::Command(Box::new(Command::RemoveToken {
+            id: 7,
+        }))),
+        line(EntryContent::Members(members())),
         Record::Ballot(BALLOT),
         Record::Truncate { since: 9 },
         Record::Base(Base {
@@ -101,9 +103,9 @@ fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read(
             made_ms: 1,
             expires_ms: None,
         };
-        let line = Line {
+        let line = LogEntry {
             id: ID,
-            content: Content::Command(Box::new(Command::AddToken(token))),
+            content: EntryContent::Command(Box::new(Command::AddToken(token))),
         };
         let record = Record::Line(line);
         assert_eq!(codec::hex(&record.seal()), golden);
@@ -180,7 +182,7 @@ fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_
     );
 }
 
-const QUESTION: &str = "020203020507d15942ef";
+const REQUEST_CONTEXT: &str = "020203020507d15942ef";
 const REPLY: &str = "020204010005746f6b656e01377588c1ab";
 
 #[test]
@@ -200,7 +202,7 @@ fn a_question_and_its_answer_are_sent_in_these_bytes() {
             codec::hex(&question.seal()).as_str(),
             codec::hex(&reply.seal()).as_str()
         ),
-        (QUESTION, REPLY)
+        (REQUEST_CONTEXT, REPLY)
     );
     assert_eq!(RequestFrame::unseal(&question.seal()), Some(question));
     assert_eq!(
@@ -217,8 +219,8 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     let opened = Group::open(
         dir.path(),
         NodeId(1),
-        Birth::Found(birth(1)),
-        Arc::new(Nobody),
+        StartMode::Found(birth(1)),
+        Arc::new(NoPeers),
         on_poison,
     )
     .await;
@@ -232,7 +234,7 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     };
     let unable = |answer: &Response| matches!(answer, Response::Unable(_));
     assert!(unable(&says(Vec::new()).await) && unable(&says(vec![7; 100]).await));
-    assert!(unable(&says(vec![0; CONTROL_WORD_BYTES_MAX + 1]).await));
+    assert!(unable(&says(vec![0; CONTROL_MESSAGE_BYTES_MAX + 1]).await));
     let ask = async |ask: Request| says(RequestFrame { generation: 0, ask }.seal()).await;
     // Nobody stands or leads for node 1 but itself.
     let own = Ballot {
@@ -253,9 +255,9 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
         node: 2,
         committed: true,
     };
-    let line = |index, members| Line {
-        id: Id { index, ..ID },
-        content: Content::Members(members),
+    let line = |index, members| LogEntry {
+        id: EntryId { index, ..ID },
+        content: EntryContent::Members(members),
     };
     let append = |lines| Request::Append {
         ballot,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
-use crate::group::Birth;
+use crate::group::StartMode;
 use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
 use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
 use crate::recover;
@@ -21,7 +21,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
     let mut cluster = Cluster::of_one().await;
     cluster.node(1).propose(put("alone")).await.unwrap();
     cluster.restart(1).await;
-    cluster.start(2, Birth::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(birth(2))).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     eventually("its copy", || {
@@ -38,7 +38,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         second.state().buckets.contains_key("by-a-learner"),
         "shown where it was given"
     );
-    cluster.start(3, Birth::Join(birth(3))).await;
+    cluster.start(3, StartMode::Join(birth(3))).await;
     cluster.set_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
@@ -67,7 +67,9 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         );
         group.catch_up().await.unwrap();
         eventually("contact", || {
-            group.contact().filter(|age| *age < Duration::from_secs(2))
+            group
+                .contact_age()
+                .filter(|age| *age < Duration::from_secs(2))
         })
         .await;
     }
@@ -76,7 +78,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         cluster.kill(node).await;
     }
     for node in 1..=3 {
-        cluster.start(node, Birth::Known).await;
+        cluster.start(node, StartMode::Known).await;
     }
     cluster.leader().await;
     assert_eq!(
@@ -100,15 +102,15 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
     let before = cluster.node(1).state();
     cluster.kill(1).await;
     let began = time::mono();
-    let group = cluster.start(1, Birth::Known).await;
+    let group = cluster.start(1, StartMode::Known).await;
     assert_eq!(group.state(), before);
-    assert_eq!(group.contact(), Some(Duration::ZERO));
+    assert_eq!(group.contact_age(), Some(Duration::ZERO));
     let term = group.status().term;
     cluster.kill(1).await;
     // Its vote of that life is not for a lead: it must stand, and does so at once.
     let aside = cluster.dirs[&1].path().join("aside");
     recover::recover(&cluster.dir(1), &aside, NodeId(1), recovery(1, &[])).unwrap();
-    let group = cluster.start(1, Birth::Known).await;
+    let group = cluster.start(1, StartMode::Known).await;
     assert!(group.status().term > term && group.status().role == Role::Leader);
     // The time includes disk syncs, so only `tests/run --performance` bounds it.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
@@ -153,7 +155,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     fill(&cluster, 1).await;
     let first = cluster.node(1);
     eventually("a purge", || first.0.metrics().purged).await;
-    cluster.start(2, Birth::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(birth(2))).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     let state = cluster.node(1).state();
@@ -170,7 +172,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_counts_no_more() {
     let mut cluster = Cluster::of(3).await;
-    cluster.start(4, Birth::Join(birth(4))).await;
+    cluster.start(4, StartMode::Join(birth(4))).await;
     cluster.set_members(&[1, 2, 3, 4]).await;
     let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.node(survivor).propose(put("kept")).await.unwrap();
@@ -188,7 +190,7 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     }
     cluster.heal();
     let dir = cluster.dir(survivor);
-    let known = recover::known(&dir).unwrap();
+    let known = recover::read_survivor(&dir).unwrap();
     assert!(
         known.last < knows_more && known.state.generation == 0,
         "whoever asks can tell"
@@ -201,7 +203,7 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
         "that generation has begun"
     );
     recover::recover(&dir, &aside, NodeId(survivor), recovery(7, &[])).unwrap();
-    let group = cluster.start(survivor, Birth::Known).await;
+    let group = cluster.start(survivor, StartMode::Known).await;
     assert_eq!(
         (group.voters(), group.state().generation),
         (vec![NodeId(survivor)], 7)
@@ -232,7 +234,7 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
         assert_eq!((reply.answer, reply.generation), (Response::Over, 7));
     }
     let lost = (1..=3).find(|node| *node != survivor).unwrap();
-    cluster.start(lost, Birth::Known).await;
+    cluster.start(lost, StartMode::Known).await;
     assert!(cluster.node(lost).propose(put("old")).await.is_err());
     assert!(!group.state().buckets.contains_key("old"));
     cluster.close();

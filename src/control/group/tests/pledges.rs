@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::group::tests::{Cluster, copy_files, eventually, names, put};
-use crate::group::{Birth, Group};
+use crate::group::{Group, StartMode};
 use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
@@ -35,7 +35,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     cluster.kill(victim).await;
     let kept = cluster.dirs[&victim].path().join("kept");
     copy_files(&cluster.dir(victim), &kept);
-    let group = cluster.start(victim, Birth::Known).await;
+    let group = cluster.start(victim, StartMode::Known).await;
     cluster.agree().await;
     for number in 0..20 {
         let name = format!("b{number}");
@@ -47,7 +47,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     std::fs::remove_dir_all(cluster.dir(victim)).unwrap();
     std::fs::rename(&kept, cluster.dir(victim)).unwrap();
     let group = cluster
-        .start_with(victim, Birth::Known, VoteGuard::Broken)
+        .start_with(victim, StartMode::Known, VoteGuard::Broken)
         .await;
     // It promises nothing and says so, and its own word of before that it leads counts no more.
     assert_eq!(group.leader(), None);
@@ -89,7 +89,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     };
     std::assert_matches!(ask(&group, from, append(term)).await, Response::Unable(_));
     let floor = loop {
-        if let Some(floor) = group.floor(WITHIN).await {
+        if let Some(floor) = group.term_floor(WITHIN).await {
             break floor;
         }
     };
@@ -125,12 +125,12 @@ async fn the_floor_is_known_when_all_other_voters_have_spoken() {
     let all = [2, 3].map(|node| cluster.node(node).status().term);
     assert!(
         asking
-            .floor(WITHIN)
+            .term_floor(WITHIN)
             .await
             .is_some_and(|floor| floor > all.into_iter().max().unwrap())
     );
     cluster.cut(1, other);
-    assert_eq!(asking.floor(Duration::from_millis(200)).await, None);
+    assert_eq!(asking.term_floor(Duration::from_millis(200)).await, None);
     cluster.heal();
     cluster.close();
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::consensus::Consensus;
-use crate::group::Birth;
+use crate::group::StartMode;
 use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
 use crate::recover::salvage;
-use crate::types::{Id, Members, MembershipEntry};
+use crate::types::{EntryId, Members, MembershipEntry};
 use crate::{copy, log, recover, snapshot};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_proto::access::rights::Rights;
@@ -20,7 +20,7 @@ use ringfort_store::memory;
 /// Starts a stopped node three times, and creates a bucket in each run.
 async fn keeps_working(cluster: &mut Cluster, node: u64) {
     for run in 0..3 {
-        let group = cluster.start(node, Birth::Known).await;
+        let group = cluster.start(node, StartMode::Known).await;
         assert!((0..run).all(|earlier| {
             group
                 .state()
@@ -80,10 +80,10 @@ async fn what_release_0_5_0_left_after_recover_control_or_the_doctor_opens() {
 async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times()
 {
     let mut cluster = Cluster::of_one().await;
-    cluster.start(2, Birth::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(birth(2))).await;
     cluster.kill(2).await;
     let leader = cluster.node(1);
-    let first = Id {
+    let first = EntryId {
         term: 0,
         node: 1,
         index: 0,
@@ -95,12 +95,12 @@ async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_a
     let bytes = snapshot::encode(leader.status().last, &membership, &leader.state());
     snapshot::write(&cluster.dir(2), &bytes).unwrap();
 
-    cluster.start(2, Birth::Known).await;
+    cluster.start(2, StartMode::Known).await;
     cluster.set_members(&[1, 2]).await;
     cluster.agree().await;
     cluster.kill(2).await;
     for run in 0..2 {
-        cluster.start(2, Birth::Known).await;
+        cluster.start(2, StartMode::Known).await;
         leader.propose(put(format!("run-{run}"))).await.unwrap();
         cluster.agree().await;
         cluster.kill(2).await;
@@ -280,7 +280,7 @@ async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
     let (mut cluster, _) = stopped_with_four_buckets().await;
     let (dir, old) = (cluster.dir(1), cluster.dir(1).with_extension("old"));
     super::copy_files(&dir, &old);
-    let group = cluster.start(1, Birth::Known).await;
+    let group = cluster.start(1, StartMode::Known).await;
     group.keep_copy(&dir, ClusterId(5));
     group.propose(put("fifth")).await.unwrap();
     group.close();
@@ -330,13 +330,15 @@ async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others()
 
     assert!(salvage::heal_member(&dir, birth(1)).unwrap().is_some());
     assert!(memory::read(&journal).unwrap().unwrap().pledge_broken);
-    let group = cluster.start_with(1, Birth::Known, VoteGuard::Broken).await;
+    let group = cluster
+        .start_with(1, StartMode::Known, VoteGuard::Broken)
+        .await;
     assert_eq!(
         (names(&group.state()), group.voters().len()),
         (vec!["first"], 3)
     );
 
-    let floor = group.floor(Duration::from_secs(10)).await.unwrap();
+    let floor = group.term_floor(Duration::from_secs(10)).await.unwrap();
     group.set_vote_guard(VoteGuard::CatchingUp { floor });
     eventually("its vote", || group.vote_guard().may_vote().then_some(())).await;
     assert_eq!(cluster.agree().await, before);

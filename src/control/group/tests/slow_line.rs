@@ -1,7 +1,7 @@
 //! One node is behind a line of 300 ms and 1 Mbit/s.
 
 use crate::consensus::Consensus;
-use crate::group::Birth;
+use crate::group::StartMode;
 use crate::group::tests::{Cluster, birth, eventually, put};
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 use ringfort_proto::control::{Applied, Command};
@@ -30,11 +30,11 @@ async fn a_node_behind_a_slow_line_joins_and_catches_up() {
     cluster.node(1).propose(largest('a')).await.unwrap();
 
     cluster.slow_down(2);
-    let slow = cluster.start(2, Birth::Join(birth(2))).await;
+    let slow = cluster.start(2, StartMode::Join(birth(2))).await;
     cluster.set_members(&[1, 2]).await;
     assert_eq!(slow.propose(put("b")).await, Ok(Applied::Made));
     cluster.agree().await;
-    eventually("contact", || slow.contact()).await;
+    eventually("contact", || slow.contact_age()).await;
     cluster.close();
 }
 

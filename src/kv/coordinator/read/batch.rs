@@ -1,14 +1,14 @@
 //! Drives the reads that begin at the same moment as one batch: one task, one timer, and one
 //! message to each owner for all digests. Each read keeps its own quorum core. A read joins only a
-//! message that has not left, so no answer predates it.
+//! message that has not been sent, so no response is older than the read.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use smallvec::SmallVec;
 
-use super::{OwnerAnswer, Run};
+use super::{CoordinatedRead, OwnerResponse};
 use crate::Keys;
-use crate::coordinator::batcher::Turn;
+use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
@@ -18,132 +18,150 @@ use ringfort_proto::message::{Request, Response, ResponseFrame, Why, WireKey};
 use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 
-/// An owner reads the keys of a message one after the other, possibly from its disk.
+/// The limit for the keys in one message. An owner reads them one after the other, possibly from
+/// its disk.
 const MESSAGE_KEYS_MAX: usize = 64;
 
-/// Answers with the index of their read. A lone read needs no allocation.
-type Answers = SmallVec<(usize, OwnerAnswer), 1>;
+/// Responses, each with the index of its read. A single one needs no allocation.
+type Responses = SmallVec<(usize, OwnerResponse), 1>;
 
-struct Batch {
+struct ReadBatch {
     kv: Keys,
-    /// `None` once a read has ended, so that a slow one does not keep the values of the others in
-    /// memory.
-    reads: Vec<Option<Box<Run>>>,
-    waits: FuturesUnordered<Waiting<Answers>>,
-    unsent: Vec<Message>,
+    /// A slot is `None` once its read has ended, so that a slow read does not keep the values of
+    /// the others in memory.
+    reads: Vec<Option<Box<CoordinatedRead>>>,
+    in_flight: FuturesUnordered<Waiting<Responses>>,
+    unsent: Vec<DigestMessage>,
 }
 
-struct Message {
+/// A request to one owner for the digests of several keys, each with its epoch.
+struct DigestMessage {
     to: NodeId,
     keys: Vec<(WireKey, u64)>,
     /// The index of each key's read.
     reads: SmallVec<usize, 8>,
 }
 
-pub(super) fn join(kv: &Keys, run: Box<Run>) {
-    let Some(claim) = kv.0.read_batcher.push(Some(run)) else {
+/// Adds a read to the open batch, and spawns the batch's task if the read is its first.
+pub(super) fn join(kv: &Keys, read: Box<CoordinatedRead>) {
+    let Some(claim) = kv.0.read_batcher.push(Some(read)) else {
         return;
     };
+
     let kv = kv.clone();
     worker::spawn_for_request("read", async move {
-        let (reads, turn) = claim.start().await;
-        Batch {
+        let (reads, permit) = claim.start().await;
+        ReadBatch {
             kv,
             reads,
-            waits: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             unsent: Vec::new(),
         }
-        .run(turn)
+        .run(permit)
         .await;
     });
 }
 
-impl Batch {
-    async fn run(mut self, mut turn: Turn) {
+impl ReadBatch {
+    async fn run(mut self, mut permit: BatchPermit) {
         let mut timer = Timer::default();
-        (0..self.reads.len()).for_each(|at| self.step(at, |_, _| {}));
+        for index in 0..self.reads.len() {
+            self.advance(index, |_, _| {});
+        }
+
         loop {
-            std::mem::take(&mut self.unsent)
-                .into_iter()
-                .for_each(|message| self.send(message));
+            for message in std::mem::take(&mut self.unsent) {
+                self.send(message);
+            }
+
             let until_ms = self
                 .reads
                 .iter()
                 .flatten()
-                .filter_map(|run| run.core.poll_timeout())
+                .filter_map(|read| read.core.poll_timeout())
                 .min();
             let Some(until_ms) = until_ms else { return };
-            let answers = tokio::select! {
+            let responses = tokio::select! {
                 biased;
-                Some(answers) = self.waits.next() => Some(answers),
+                Some(responses) = self.in_flight.next() => Some(responses),
                 () = timer.until(SteadyTime::from_millis(until_ms)) => None,
             };
-            // The first answer usually ends most reads. The next batch must not wait for the rest.
-            drop(turn.take());
+
+            // The first response usually ends most reads, so the next batch need not wait for the
+            // rest.
+            drop(permit.take());
+
             let now = SteadyTime::now();
-            match answers {
-                Some(answers) => {
-                    for (at, answer) in answers {
-                        self.step(at, |run, kv| run.handle(kv, answer, now));
+            match responses {
+                Some(responses) => {
+                    for (index, response) in responses {
+                        self.advance(index, |read, kv| read.handle(kv, response, now));
                     }
                 }
-                None => (0..self.reads.len()).for_each(|at| {
-                    self.step(at, |run, _| run.core.handle_timeout(now.as_millis()))
-                }),
+                None => {
+                    for index in 0..self.reads.len() {
+                        self.advance(index, |read, _| read.core.handle_timeout(now.as_millis()));
+                    }
+                }
             }
         }
     }
 
-    /// Gives a read an event, and takes over what it then waits for.
-    fn step(&mut self, at: usize, event: impl FnOnce(&mut Run, &Keys)) {
-        let room = self.reads.len().min(MESSAGE_KEYS_MAX);
-        let Some(place) = self.reads.get_mut(at) else {
+    /// Applies an event to one read, and takes over the requests that result from it.
+    fn advance(&mut self, index: usize, event: impl FnOnce(&mut CoordinatedRead, &Keys)) {
+        let keys_max = self.reads.len().min(MESSAGE_KEYS_MAX);
+        let Some(slot) = self.reads.get_mut(index) else {
             return;
         };
-        let Some(run) = place else { return };
-        event(run, &self.kv);
-        run.perform(&self.kv);
-        if !run.has_work() {
-            *place = None;
+        let Some(read) = slot else { return };
+
+        event(read, &self.kv);
+        read.perform(&self.kv);
+        if !read.has_work() {
+            *slot = None;
             return;
         }
-        for wait in run.waits.drain(..) {
-            self.waits.push(Box::pin(
-                wait.map(move |answer| SmallVec::from([(at, answer)])),
+
+        for pending in read.in_flight.drain(..) {
+            self.in_flight.push(Box::pin(
+                pending.map(move |response| SmallVec::from([(index, response)])),
             ));
         }
-        for to in std::mem::take(&mut run.wants_digests) {
+
+        for to in std::mem::take(&mut read.digest_owners) {
             let message = match self
                 .unsent
                 .iter_mut()
-                .rfind(|message| message.to == to && message.keys.len() < room)
+                .rfind(|message| message.to == to && message.keys.len() < keys_max)
             {
                 Some(message) => message,
-                None => self.unsent.push_mut(Message {
+                None => self.unsent.push_mut(DigestMessage {
                     to,
-                    keys: Vec::with_capacity(room),
-                    reads: SmallVec::with_capacity(room),
+                    keys: Vec::with_capacity(keys_max),
+                    reads: SmallVec::with_capacity(keys_max),
                 }),
             };
-            message.keys.push((WireKey::from(&run.key), run.epoch()));
-            message.reads.push(at);
+            message.keys.push((WireKey::from(&read.key), read.epoch()));
+            message.reads.push(index);
         }
     }
 
-    fn send(&self, Message { to, keys, reads }: Message) {
+    fn send(&self, DigestMessage { to, keys, reads }: DigestMessage) {
         let cluster = &self.kv.0.cluster;
         let body = cluster
             .frame(Request::Contexts(keys), ANSWER_BUDGET)
             .encode();
-        let answer = cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        self.waits.push(Box::pin(
-            answer.map(move |answer| answers_of(to, &reads, answer.ok())),
+        let response = cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        self.in_flight.push(Box::pin(
+            response.map(move |response| parse_responses(to, &reads, response.ok())),
         ));
     }
 }
 
-fn answers_of(from: NodeId, reads: &[usize], answer: Option<ResponseFrame>) -> Answers {
-    let (contexts, view) = match answer {
+/// Splits an owner's response into one for each read. If it does not cover every key, all reads
+/// count it as a refusal.
+fn parse_responses(from: NodeId, reads: &[usize], frame: Option<ResponseFrame>) -> Responses {
+    let (contexts, view) = match frame {
         Some(ResponseFrame {
             response: Response::Contexts(all),
             view,
@@ -151,28 +169,29 @@ fn answers_of(from: NodeId, reads: &[usize], answer: Option<ResponseFrame>) -> A
         }) if all.len() == reads.len() => (all, view),
         Some(_) | None => (vec![Err(Why::NotYet); reads.len()], 0),
     };
-    let answer = |context| match context {
-        Ok(context) => OwnerAnswer::Owner(from, Input::Digest(context)),
-        Err(Why::Stale) => OwnerAnswer::Stale(from, view),
+
+    let to_response = |context| match context {
+        Ok(context) => OwnerResponse::Owner(from, Input::Digest(context)),
+        Err(Why::Stale) => OwnerResponse::Stale(from, view),
         Err(Why::NotYet | Why::NotOwner | Why::BelowFloor | Why::Invalid | Why::Failed) => {
-            OwnerAnswer::Owner(from, Input::Refused)
+            OwnerResponse::Owner(from, Input::Refused)
         }
     };
     reads
         .iter()
         .copied()
-        .zip(contexts.into_iter().map(answer))
+        .zip(contexts.into_iter().map(to_response))
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Input, NodeId, OwnerAnswer, Response, ResponseFrame, Why, answers_of};
+    use super::{Input, NodeId, OwnerResponse, Response, ResponseFrame, Why, parse_responses};
 
     #[test]
     fn only_an_answer_for_every_key_counts() {
         let from = NodeId(2);
-        let heard = |response: Option<Response>| {
+        let parse = |response: Option<Response>| {
             let frame = |response| ResponseFrame {
                 view: 9,
                 steady_ms: 0,
@@ -182,14 +201,14 @@ mod tests {
                 stamp: 0,
                 response,
             };
-            answers_of(from, &[3, 7], response.map(frame)).into_vec()
+            parse_responses(from, &[3, 7], response.map(frame)).into_vec()
         };
         let both = Response::Contexts(vec![Ok(None), Err(Why::Stale)]);
         assert_eq!(
-            heard(Some(both)),
+            parse(Some(both)),
             [
-                (3, OwnerAnswer::Owner(from, Input::Digest(None))),
-                (7, OwnerAnswer::Stale(from, 9))
+                (3, OwnerResponse::Owner(from, Input::Digest(None))),
+                (7, OwnerResponse::Stale(from, 9))
             ]
         );
         for bad in [
@@ -198,8 +217,8 @@ mod tests {
             Some(Response::Received),
         ] {
             assert_eq!(
-                heard(bad),
-                [3, 7].map(|at| (at, OwnerAnswer::Owner(from, Input::Refused)))
+                parse(bad),
+                [3, 7].map(|index| (index, OwnerResponse::Owner(from, Input::Refused)))
             );
         }
     }

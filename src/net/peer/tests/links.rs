@@ -159,7 +159,7 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
             from.link(to, Lane::Control) == Some(LaneState::Down)
         })
         .await;
-        assert!(from.count(Count::FellSilent) > 0);
+        assert!(from.count(Count::IdleTimedOut) > 0);
         assert_eq!(from.link(to, Lane::Requests), Some(LaneState::Up));
     }
     one.peers.cut(None, None, false);
@@ -193,20 +193,20 @@ async fn a_node_known_while_all_is_cut_is_reached_after() {
 #[tokio::test]
 async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
-    let before = one.peers.links()[0].last_heard.unwrap();
+    let before = one.peers.links()[0].last_received.unwrap();
     // Wait past the silence limit, so that only pings can have kept the connection open.
     let enough =
         before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
     eventually("it is heard of", || {
-        one.peers.links()[0].last_heard.unwrap() > enough
+        one.peers.links()[0].last_received.unwrap() > enough
     })
     .await;
     assert_eq!(
-        (one.count(Count::Connected), one.count(Count::FellSilent)),
+        (one.count(Count::Connected), one.count(Count::IdleTimedOut)),
         (4, 0)
     );
     assert_eq!(
-        (two.count(Count::Connected), two.count(Count::FellSilent)),
+        (two.count(Count::Connected), two.count(Count::IdleTimedOut)),
         (4, 0)
     );
 }
@@ -244,7 +244,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let one = Node::start_with(
         &authority.node(1),
         Settings {
-            twin_remembered: remembered,
+            twin_timeout: remembered,
             ..bind()
         },
     );

@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 use super::{Authority, Node, TIMEOUT, eventually, pair};
 use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::Count;
-use crate::peer::guest::AskError;
+use crate::peer::guest::GuestError;
 use crate::peer::twins::DuplicateNode;
 use crate::peer::{GUESTS_MAX, Settings, guest};
 use crate::tls::{PeerIdentity, PeerTls};
@@ -251,7 +251,7 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
     for (number, identity) in (1..).zip(&all) {
         let words = [
             hello(Purpose::Lane(Lane::Requests)),
-            frame(Kind::Question, b"ab"),
+            frame(Kind::Request, b"ab"),
         ]
         .concat();
         assert_eq!(say(&one, Some(identity), &words).await, b"", "{number}");
@@ -259,7 +259,7 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
     }
     let words = [
         hello(Purpose::Lane(Lane::Requests)),
-        frame(Kind::Question, b"ab"),
+        frame(Kind::Request, b"ab"),
     ]
     .concat();
     let mut stream = tls(&one, client(Some(&third))).await.unwrap();
@@ -320,7 +320,7 @@ fn a_node_does_not_start_with_a_certificate_of_another() {
 async fn without_a_certificate_there_is_nothing_but_to_join() {
     let (one, two, ..) = visited().await;
     for (times, lane) in (1..).zip(Lane::ALL) {
-        let words = [hello(Purpose::Lane(lane)), frame(Kind::Question, b"ab")].concat();
+        let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
         assert_eq!(
             refusal(&say(&one, None, &words).await).reason,
             Reason::Purpose
@@ -328,7 +328,7 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
     // A guest sends something other than a request.
-    for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Answer, Kind::Hello]) {
+    for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello]) {
         let said = frames(
             &say(
                 &one,
@@ -343,7 +343,7 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
         );
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
-    assert_eq!(one.count(Count::GuestAnswered), 0);
+    assert_eq!(one.count(Count::GuestServed), 0);
 }
 
 #[tokio::test]
@@ -352,9 +352,9 @@ async fn anything_before_the_first_words_ends_the_connection() {
     let kinds = [
         Kind::Refusal,
         Kind::Message,
-        Kind::Question,
-        Kind::Answer,
-        Kind::Unanswered,
+        Kind::Request,
+        Kind::Response,
+        Kind::NoResponse,
         Kind::Ping,
         Kind::Pong,
     ];
@@ -364,7 +364,7 @@ async fn anything_before_the_first_words_ends_the_connection() {
         let words = [
             frame(kind, b"ab"),
             hello(Purpose::Lane(Lane::Control)),
-            frame(Kind::Question, b"ab"),
+            frame(Kind::Request, b"ab"),
         ]
         .concat();
         assert_eq!(say(&one, who, &words).await, b"", "{kind:?}");
@@ -384,13 +384,13 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
     let after = hello(Purpose::Lane(Lane::Requests));
     let cases: [(Count, &[u8]); 6] = [
         (Count::FrameTooLong, &[0xff; 4]),
-        (Count::FrameSpoilt, &[0; 4]),
+        (Count::FrameCorrupt, &[0; 4]),
         (
             Count::FrameUnknown,
             &[9, 0, 0, 0, 1, 99, 0, 0, 0, 0, 0, 0, 0],
         ),
-        (Count::FrameSpoilt, &spoilt),
-        (Count::FrameSpoilt, &[3, 0, 0, 0, 1, 3, 0]),
+        (Count::FrameCorrupt, &spoilt),
+        (Count::FrameCorrupt, &[3, 0, 0, 0, 1, 3, 0]),
         (Count::FrameTooLong, &0x0020_0001_u32.to_le_bytes()),
     ];
     for (count, bytes) in cases {
@@ -429,8 +429,8 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
     for (times, kind) in (4..).zip([
         Kind::Hello,
         Kind::Refusal,
-        Kind::Answer,
-        Kind::Unanswered,
+        Kind::Response,
+        Kind::NoResponse,
         Kind::Pong,
     ]) {
         say(
@@ -580,18 +580,18 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
     );
     for stream in [&mut newer, &mut other_lane] {
         stream
-            .write_all(&frame(Kind::Question, b"ab"))
+            .write_all(&frame(Kind::Request, b"ab"))
             .await
             .unwrap();
         let mut answer = Vec::new();
-        let whole = hello(Purpose::Join).len() + frame(Kind::Answer, b"ba").len();
+        let whole = hello(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
         while answer.len() < whole {
             assert!(stream.read_buf(&mut answer).await.unwrap() > 0);
         }
         assert_eq!(
             frames(&answer)[1],
             Frame {
-                kind: Kind::Answer,
+                kind: Kind::Response,
                 id: 1,
                 body: b"ba".to_vec()
             }
@@ -599,7 +599,7 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
     }
     drop((newer, other_lane));
     eventually("both are gone", || !inbound(1) && !inbound(3)).await;
-    unharmed(&one, &two, Count::FellSilent, 0).await;
+    unharmed(&one, &two, Count::IdleTimedOut, 0).await;
 }
 
 #[tokio::test]
@@ -625,7 +625,7 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
             node,
             &[
                 hello(Purpose::Lane(Lane::Control)),
-                frame(Kind::Question, b"ab"),
+                frame(Kind::Request, b"ab"),
             ]
             .concat(),
         )
@@ -636,7 +636,7 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
     .collect::<Vec<_>>();
     assert_eq!(answers.last().map(Vec::as_slice), Some(b"ba".as_slice()));
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
-        let words = [hello(Purpose::Lane(lane)), frame(Kind::Question, b"ab")].concat();
+        let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
         assert_eq!(
             refusal(&say(&one, node, &words).await).reason,
             Reason::NotAdmitted
@@ -668,11 +668,11 @@ async fn a_guest_asks_one_question() {
     );
     // If the authority is not the invite's, the request is not sent.
     let strange = guest::ask(&place, Authority::new().sha256(), b"n4", TIMEOUT).await;
-    std::assert_matches!(strange, Err(AskError::Unreachable { .. }), "{strange:?}");
+    std::assert_matches!(strange, Err(GuestError::Unreachable { .. }), "{strange:?}");
     let words = [
         hello(Purpose::Join),
-        frame(Kind::Question, b"n5"),
-        frame(Kind::Question, b"n6"),
+        frame(Kind::Request, b"n5"),
+        frame(Kind::Request, b"n6"),
     ]
     .concat();
     let said = frames(&say(&one, None, &words).await);
@@ -681,7 +681,7 @@ async fn a_guest_asks_one_question() {
         .map(|frame| frame.body.as_slice())
         .collect();
     assert_eq!(bodies, [b"welcome n5"]);
-    unharmed(&one, &two, Count::GuestAnswered, 2).await;
+    unharmed(&one, &two, Count::GuestServed, 2).await;
     let long = guest::ask(
         &place,
         authority.sha256(),
@@ -689,7 +689,7 @@ async fn a_guest_asks_one_question() {
         TIMEOUT,
     )
     .await;
-    std::assert_matches!(long, Err(AskError::Unreachable { .. }), "{long:?}");
+    std::assert_matches!(long, Err(GuestError::Unreachable { .. }), "{long:?}");
     unharmed(&one, &two, Count::FrameTooLong, 1).await;
 }
 
@@ -705,7 +705,7 @@ async fn only_so_many_guests_are_answered_at_once() {
     let guests = futures_util::future::join_all((0..GUESTS_MAX).map(|_| ask(b"wait")));
     let late = async {
         one.asked(GUESTS_MAX).await;
-        std::assert_matches!(ask(b"late").await, Err(AskError::Busy { .. }));
+        std::assert_matches!(ask(b"late").await, Err(GuestError::Busy { .. }));
         unharmed(&one, &two, Count::GuestBusy, 1).await;
         one.inbox.let_go.add_permits(GUESTS_MAX);
     };
@@ -730,9 +730,9 @@ async fn callers_that_say_nothing_make_room_and_end() {
     two.know(&one);
     two.all_up(&one).await;
     assert!(
-        one.count(Count::CrowdedOut) >= 11,
+        one.count(Count::ArrivalEvicted) >= 11,
         "{}",
-        one.count(Count::CrowdedOut)
+        one.count(Count::ArrivalEvicted)
     );
     for tcp in silent.iter_mut().take(10) {
         assert_eq!(

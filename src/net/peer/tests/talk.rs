@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::{TIMEOUT, eventually, pair};
 use crate::peer::count::Count;
 use crate::peer::lane::PEER_CALLS_MAX;
-use crate::peer::serve::PEER_QUESTIONS_MAX;
+use crate::peer::serve::PEER_REQUESTS_MAX;
 use crate::peer::{CallError, NotSent};
 use crate::wire::{BODY_BYTES_MAX, Lane};
 use ringfort_base::id::NodeId;
@@ -33,7 +33,7 @@ async fn messages_and_questions_go_both_ways_on_every_lane() {
     let links = one.peers.links();
     assert_eq!((links.len(), links[0].node), (1, two.id));
     assert!(
-        links[0].last_heard.is_some()
+        links[0].last_received.is_some()
             && links[0]
                 .lanes
                 .iter()
@@ -67,7 +67,7 @@ async fn each_of_ten_thousand_answers_finds_its_question() {
     join_all(asking).await;
     assert_eq!(
         (
-            one.count(Count::AnswerLate),
+            one.count(Count::ResponseLate),
             two.count(Count::HandlerFailed)
         ),
         (0, 0)
@@ -127,7 +127,7 @@ async fn a_question_that_nobody_waits_for_is_forgotten() {
     two.asked(2).await;
     two.inbox.let_go.add_permits(2);
     eventually("both answers find nobody", || {
-        one.count(Count::AnswerLate) == 2
+        one.count(Count::ResponseLate) == 2
     })
     .await;
     assert_eq!(one.count(Count::CallTimedOut), 1);
@@ -159,7 +159,7 @@ async fn only_so_many_questions_wait_at_once() {
 async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     let (one, two) = pair().await;
     let mut asked = 0;
-    while asked < PEER_QUESTIONS_MAX {
+    while asked < PEER_REQUESTS_MAX {
         // The calls are dropped at once, but the peer still runs them.
         let calls =
             (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT));
@@ -169,7 +169,7 @@ async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     }
     let more = one.peers.call(two.id, Lane::Requests, b"ab", TIMEOUT).await;
     assert_eq!(more, Err(CallError::Busy));
-    assert_eq!(two.count(Count::QuestionBusy), 1);
+    assert_eq!(two.count(Count::RequestBusy), 1);
     assert_eq!(
         one.ask(&two, Lane::Control, b"ab").await,
         b"ba",
@@ -177,7 +177,7 @@ async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     );
     two.inbox.let_go.add_permits(asked);
     eventually("all are answered", || {
-        one.count(Count::AnswerLate) == asked as u64
+        one.count(Count::ResponseLate) == asked as u64
     })
     .await;
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
