@@ -253,7 +253,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     let chunks = node.exports.export(&name, prefix, form).await?;
     let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| {
         let chunk = chunks.recv().await?;
-        drill::meet_body();
+        drill::maybe_panic_in_body();
         Some((chunk, chunks))
     }));
 

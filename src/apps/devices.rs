@@ -21,7 +21,7 @@ use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -136,7 +136,8 @@ impl Devices {
         }
         let (list, counts) = tokio::join!(
             self.search(query),
-            self.last_seen.count(query.fleet.as_deref(), ASK_WITHIN)
+            self.last_seen
+                .count(query.fleet.as_deref(), DIAGNOSIS_TIMEOUT)
         );
         let mut list = DeviceList { counts, ..list? };
 

@@ -423,7 +423,7 @@ impl Objects {
         let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
         let mut answer =
             self.cluster
-                .ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
+                .send_request(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
         loop {
             match timeout(POLL_INTERVAL, &mut answer)
                 .await

@@ -27,7 +27,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -201,7 +201,7 @@ impl Host {
         let (pages, unanswered) = cluster
             .ask_all(
                 Question::App(AppRequest::Log(after.clone())),
-                ASK_WITHIN,
+                DIAGNOSIS_TIMEOUT,
                 own,
             )
             .await;
@@ -260,7 +260,7 @@ impl Host {
         self.cluster
             .ask_all(
                 request,
-                SWITCH_TIMEOUT + ASK_WITHIN,
+                SWITCH_TIMEOUT + DIAGNOSIS_TIMEOUT,
                 self.local_status_at_revision(revision),
             )
             .await

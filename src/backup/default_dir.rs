@@ -121,7 +121,7 @@ impl DefaultDir {
         let used = files::total_bytes(&self.path)?;
         self.disk.set_reclaimable(used);
 
-        let space = space::look(self.disk.dir())?;
+        let space = space::measure(self.disk.dir())?;
         Ok(Usage {
             used,
             limit: self.share.bytes(space.total),

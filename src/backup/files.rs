@@ -222,7 +222,7 @@ fn read_summary(at_ms: u64, path: &Path) -> Option<Saved> {
 /// Deletes this node's backups that the schedule no longer keeps, now that `new` exists.
 fn prune_superseded(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
-    let pushed_out = schedule.pushed_out(
+    let pushed_out = schedule.displaced_by(
         own.iter()
             .filter_map(|(at_ms, path)| read_summary(*at_ms, path))
             .collect(),

@@ -43,7 +43,7 @@ impl Throttle {
     fn is_busy(&self) -> bool {
         let durable = self.store.journal().durable();
         let mut last_activity = self.last_activity.lock();
-        if last_activity.0 != durable || self.permits.inside_now() > 0 {
+        if last_activity.0 != durable || self.permits.requests_now() > 0 {
             *last_activity = (durable, Some(time::mono()));
         }
         last_activity.1.is_some_and(|at| at.elapsed() < BUSY_WINDOW)

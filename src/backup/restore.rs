@@ -226,7 +226,7 @@ impl Backups {
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
-        let file = self.disk.take_in(body).await;
+        let file = self.disk.spool_to_file(body).await;
         self.control.recheck_access(caller)?;
         self.check_and_claim(job, caller, options, file?).await
     }

@@ -41,13 +41,13 @@ impl SpaceBudget {
 
     /// Bytes that a backup may still write. Blocks.
     pub fn available(&self) -> io::Result<u64> {
-        let backup_space = space::look(&self.dir)?;
+        let backup_space = space::measure(&self.dir)?;
         // Some network file systems report no sizes.
         if backup_space.total == 0 {
             return Ok(u64::MAX);
         }
 
-        let data_space = space::look(&self.data_dir)?;
+        let data_space = space::measure(&self.data_dir)?;
 
         // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free
         // space of their pool.

@@ -16,7 +16,7 @@ use ringfort_proto::control::restore::quoted;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::Who;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::worker;
 
 /// The most backups that a machine lists in one response.
@@ -142,7 +142,7 @@ impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut all, unanswered) = self
             .cluster
-            .ask_all(Question::Backups, ASK_WITHIN, self.local_status())
+            .ask_all(Question::Backups, DIAGNOSIS_TIMEOUT, self.local_status())
             .await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         self.record_survey(&all, unanswered.is_empty());

@@ -136,7 +136,7 @@ impl Membership {
         };
         for &node in self.control.state().members.keys() {
             if node != me {
-                self.cluster.say(node, &notice);
+                self.cluster.send_notice(node, &notice);
             }
         }
     }
@@ -150,7 +150,7 @@ impl Membership {
         };
 
         for node in self.reach.one_way() {
-            self.cluster.say(node, &notice);
+            self.cluster.send_notice(node, &notice);
         }
     }
 

@@ -23,7 +23,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::durability::{
-    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, VoteGuard,
+    ClaimedReach, DurablePositions, Gap, JournalCheck, Reach, Remembered, VoteGuard,
 };
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::sources::Sources;
@@ -36,7 +36,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir::unless_disk_is_full;
 use ringfort_store::identity::Identity;
-use ringfort_store::memory::{Known, Own};
+use ringfort_store::memory::{DurabilityState, JournalState};
 use ringfort_store::partition::open::DiskStore;
 
 mod checker;
@@ -64,8 +64,8 @@ pub struct Opened {
 /// The checks that are still open, for the data journal and for the control journal.
 #[derive(Default)]
 struct Doubts {
-    data: Option<Doubt>,
-    control: Option<Doubt>,
+    data: Option<JournalCheck>,
+    control: Option<JournalCheck>,
 }
 
 /// The state of a node whose data is in doubt or lost.
@@ -80,7 +80,7 @@ pub struct LossView {
     pub is_blocked: bool,
 }
 
-fn reach(own: Own, opened: u64, group: u64) -> Reach {
+fn reach(own: JournalState, opened: u64, group: u64) -> Reach {
     Reach {
         journal: own.journal,
         opened,
@@ -125,12 +125,12 @@ impl Durability {
         // On a full disk the change holds in memory, and is written as soon as there is room.
         unless_disk_is_full(recorded)?;
 
-        let Known {
+        let DurabilityState {
             data,
             control,
             loss,
             ..
-        } = memory.read(Known::clone);
+        } = memory.read(DurabilityState::clone);
         let opened = Opened {
             data: data.doubt.unwrap_or(opened.data),
             control: control.doubt.unwrap_or(opened.control),
@@ -138,7 +138,9 @@ impl Durability {
         };
 
         let deadline = SteadyTime::now() + DOUBT_TIMEOUT;
-        let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), deadline.as_millis());
+        let doubt = |own: JournalState, opened| {
+            JournalCheck::new(reach(own, opened, opened), deadline.as_millis())
+        };
         cluster.set_whole(!checks_data && loss.is_none());
         Ok(Self {
             cluster: runtime.cluster.clone(),
@@ -204,7 +206,7 @@ impl Durability {
             .memory
             .read(|known| (known.data, known.control));
 
-        let find_gap = |claimed: Option<ClaimedReach>, own: Own, opened_at| {
+        let find_gap = |claimed: Option<ClaimedReach>, own: JournalState, opened_at| {
             let claimed = claimed?;
             if claimed.start < opened.start && claimed.reach.journal == own.journal {
                 reach(own, opened_at, opened_at).misses(&claimed.reach)
@@ -361,7 +363,7 @@ impl Durability {
     /// Records that the peers have confirmed one of the journals.
     async fn end_doubt(
         self: &Arc<Self>,
-        journal: fn(&mut Known) -> &mut Own,
+        journal: fn(&mut DurabilityState) -> &mut JournalState,
     ) -> Result<(), NodeError> {
         match self
             .change_memory(move |known| journal(known).doubt = None)
@@ -376,7 +378,7 @@ impl Durability {
 
     async fn change_memory(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut Known) + Send + 'static,
+        change: impl FnOnce(&mut DurabilityState) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = self.clone();
         worker::block("noting what is remembered", move || {
@@ -391,12 +393,12 @@ impl Durability {
 }
 
 /// Builds a doubt in which the peer `from` has already reported the gap.
-fn doubt_with_gap(gap: Gap, from: NodeId, reach: Reach) -> Doubt {
+fn doubt_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
     let group = match gap {
         Gap::WentBack { from, .. } | Gap::Another { from } => from,
     };
 
-    let mut doubt = Doubt::new(reach, 0);
-    doubt.hear(from, Some(&Reach { group, ..reach }));
+    let mut doubt = JournalCheck::new(reach, 0);
+    doubt.record_report(from, Some(&Reach { group, ..reach }));
     doubt
 }

@@ -79,7 +79,7 @@ impl Membership {
             ));
         };
 
-        self.cluster.call_at(node, address.clone());
+        self.cluster.add_address(node, address.clone());
         FoundView {
             name: Some(member.name.clone()),
             node: Some(node),

@@ -20,7 +20,7 @@ use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
-use ringfort_proto::cluster::handoff::Here;
+use ringfort_proto::cluster::handoff::LocalCopy;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::part::Pause;
 use ringfort_proto::control::{Command, Refused};
@@ -269,7 +269,7 @@ impl Handoff {
         loop {
             self.save_hints().await;
             driver.tick(&self).await;
-            if self.store.is_burnt()
+            if self.store.is_actor_blocked()
                 && let Err(error) = self.store.renew().await
             {
                 tracing::debug!(%error, "what minted something that the disk refused cannot be renewed yet");
@@ -407,9 +407,9 @@ impl HandoffDriver {
 
             let previous = self.pulls.remove(&partition);
             let local_data = if self.held.contains(&partition) {
-                Here::Some
+                LocalCopy::Some
             } else {
-                Here::Nothing
+                LocalCopy::Nothing
             };
             let transfer = Transfer::new(handoff, view, partition);
             let pull = PullTask::begin(

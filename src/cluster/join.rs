@@ -479,7 +479,7 @@ impl Joins {
         }
 
         let dir = self.disk.dir().join("identity");
-        let issued = match identity::give(&dir, self.cluster.who.cluster, id) {
+        let issued = match identity::issue_credentials(&dir, self.cluster.who.cluster, id) {
             Ok(issued) => issued,
             Err(error) => {
                 tracing::error!(%error, "a certificate for a node that is to join could not be made");

@@ -51,7 +51,7 @@ pub fn last_words(reason: &str) {
             let peers = exits.blackbox_peers();
             let has_peers = !peers.is_empty();
             for peer in peers {
-                exits.cluster.say(peer, &notice);
+                exits.cluster.send_notice(peer, &notice);
             }
 
             if has_peers {
@@ -185,7 +185,7 @@ impl PeerExits {
         if !matches!(seen.status, Status::Down | Status::Leaving) {
             return None;
         }
-        let last_gossip_ms = seen.said_ms?;
+        let last_gossip_ms = seen.reported_ms?;
 
         self.known
             .lock()
@@ -200,7 +200,7 @@ impl PeerExits {
             return exit;
         }
 
-        let last_gossip = match seen.said_ms {
+        let last_gossip = match seen.reported_ms {
             Some(at_ms) if seen.status == Status::Down => {
                 let age = SteadyTime::from_millis(at_ms).elapsed();
                 Some((WallTime::now() - age).rfc3339())

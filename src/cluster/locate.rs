@@ -155,7 +155,7 @@ impl Ring {
                 .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
         let call = self
             .cluster
-            .ask(owner, Lane::Requests, body, LOCATE_TIMEOUT);
+            .send_request(owner, Lane::Requests, body, LOCATE_TIMEOUT);
         let result = tokio::time::timeout(LOCATE_TIMEOUT, call)
             .await
             .unwrap_or(Err(NotAnswered::Silent));

@@ -453,7 +453,7 @@ impl Gossiper {
     fn handle_gossip(&mut self, from: NodeId, bytes: &[u8]) {
         let cluster = &self.membership.cluster;
         let (stamp, bytes) = message::stamped(bytes);
-        cluster.hear_stamp(stamp);
+        cluster.observe_stamp(stamp);
 
         let now_ms = SteadyTime::now().as_millis();
         if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms) {
@@ -484,7 +484,7 @@ impl Gossiper {
         if let Some(start) = self.detector.higher_start_of(node, remembered)
             && control.state().understands(node, Level::FOUR)
         {
-            cluster.say(node, &Notice::EarlierStart(start));
+            cluster.send_notice(node, &Notice::EarlierStart(start));
         }
     }
 
@@ -590,7 +590,7 @@ impl Gossiper {
         if news != self.news {
             // The news gets a fresh time, because peers extrapolate the clock from the message's
             // arrival and the figures may be seconds old.
-            self.detector.tell(
+            self.detector.set_report(
                 News {
                     wall_ms: WallTime::now().as_millis(),
                     ..news.clone()

@@ -31,7 +31,7 @@ impl Membership {
             && !addresses.is_empty()
         {
             addresses.extend(known.iter().cloned());
-            wire.look_for(node, addresses);
+            wire.set_addresses(node, addresses);
         }
     }
 
@@ -49,10 +49,14 @@ impl Membership {
 
             // A connected address goes first, because the control state may date from before all
             // nodes moved.
-            let connected = self.cluster.wire().and_then(|wire| wire.reaches_at(node));
+            let connected = self
+                .cluster
+                .wire()
+                .and_then(|wire| wire.connected_address(node));
             let known = member.addresses.iter().cloned();
             nodes.push((node, connected.into_iter().chain(known).collect()));
         }
-        self.cluster.say(from, &Notice::TheyAreHere { nodes });
+        self.cluster
+            .send_notice(from, &Notice::TheyAreHere { nodes });
     }
 }

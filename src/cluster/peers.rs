@@ -68,7 +68,7 @@ impl Lanes {
 }
 
 impl Wire for Lanes {
-    fn ask(
+    fn send_request(
         &self,
         to: NodeId,
         lane: view::Lane,
@@ -93,7 +93,7 @@ impl Wire for Lanes {
         })
     }
 
-    fn say(&self, to: NodeId, body: Vec<u8>) {
+    fn send_notice(&self, to: NodeId, body: Vec<u8>) {
         if let Some(peers) = &self.peers {
             // A failed send is ignored, because a node that waits for the message repeats its
             // request.
@@ -101,19 +101,19 @@ impl Wire for Lanes {
         }
     }
 
-    fn look_for(&self, node: NodeId, addresses: Vec<String>) {
+    fn set_addresses(&self, node: NodeId, addresses: Vec<String>) {
         if let Some(peers) = &self.peers {
             peers.know(node, addresses);
         }
     }
 
-    fn find(&self, node: NodeId, address: String) {
+    fn add_address(&self, node: NodeId, address: String) {
         if let Some(peers) = &self.peers {
             peers.find(node, address);
         }
     }
 
-    fn reaches_at(&self, node: NodeId) -> Option<String> {
+    fn connected_address(&self, node: NodeId) -> Option<String> {
         self.peers
             .as_ref()?
             .reaches_at(node)
@@ -131,7 +131,7 @@ impl Wire for Lanes {
             .unwrap_or_default()
     }
 
-    fn heard_ago(&self, from: NodeId) -> Option<Duration> {
+    fn time_since_received(&self, from: NodeId) -> Option<Duration> {
         self.peers.as_ref()?.since_last_received(from)
     }
 

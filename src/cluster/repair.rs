@@ -27,7 +27,7 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
 use ringfort_proto::cluster::exchange::ledger::Ledger;
-use ringfort_proto::cluster::exchange::{Ended, Root};
+use ringfort_proto::cluster::exchange::{CompareTotals, Root};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::clock::WallClock;
@@ -348,7 +348,7 @@ async fn request_roots(
 
     let response = repair
         .cluster
-        .ask(other, Lane::Bulk, frame.encode(), ANSWER_BUDGET)
+        .send_request(other, Lane::Bulk, frame.encode(), ANSWER_BUDGET)
         .await;
     let roots = match response {
         Ok(ResponseFrame {
@@ -374,7 +374,7 @@ fn record_comparison(
     repair: &Repair,
     other: NodeId,
     partition: PartitionId,
-    ended: Option<Ended>,
+    ended: Option<CompareTotals>,
     pages: u32,
 ) {
     repair.ledger.lock().ended(

@@ -151,7 +151,7 @@ mod tests {
                 Finding::new(
                     code,
                     subject,
-                    format!("Machine `n2` {}.", code.says()),
+                    format!("Machine `n2` {}.", code.description()),
                     to_do,
                 ),
                 0,

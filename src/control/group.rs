@@ -78,9 +78,9 @@ pub enum StartMode {
     /// The node is already a member, so a missing journal is corruption.
     Known,
     /// The node founds a group as its only voter.
-    Found(recovery::Birth),
+    Found(recovery::JournalIdentity),
     /// The node waits for a leader to add it.
-    Join(recovery::Birth),
+    Join(recovery::JournalIdentity),
 }
 
 /// The control group on this node. Clones share it.

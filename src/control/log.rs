@@ -33,7 +33,7 @@ use ringfort_base::time::Uptime;
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::Lineage;
 use ringfort_store::disk::FsDisk;
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
 use ringfort_store::journal::{JournalError, Position, Report, Sizes, recovery, writer};
 
@@ -100,7 +100,7 @@ impl Log {
     /// not decode is corruption.
     pub fn open(
         dir: &Path,
-        identity: Option<Birth>,
+        identity: Option<JournalIdentity>,
         snapshot: Option<EntryId>,
         match_indexes: Arc<MatchIndexes>,
         on_poison: OnPoison,

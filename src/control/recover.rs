@@ -27,7 +27,7 @@ use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::{JournalError, Report, recovery, superblock};
 
 pub mod salvage;
@@ -300,7 +300,7 @@ pub fn recover(
         });
     }
 
-    let identity = Birth {
+    let identity = JournalIdentity {
         cluster: files.superblock.cluster,
         node: me,
         generation: files.superblock.generation + 1,
@@ -319,7 +319,7 @@ pub fn accept_loss(
     dir: &Path,
     aside: &Path,
     me: NodeId,
-    identity: Birth,
+    identity: JournalIdentity,
     find_evidence: &FindEvidence<'_>,
 ) -> Result<Vec<String>, JournalError> {
     if finish_interrupted_replace(dir)? {
@@ -329,7 +329,7 @@ pub fn accept_loss(
 
     let damaged = salvage::DamagedDirectory::read(
         dir,
-        Birth {
+        JournalIdentity {
             node: me,
             ..identity
         },
@@ -414,7 +414,7 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
 fn replace(
     dir: &Path,
     aside: &Path,
-    identity: Birth,
+    identity: JournalIdentity,
     start: &Snapshot,
 ) -> Result<(), JournalError> {
     let staging_dir = staging_dir(dir);

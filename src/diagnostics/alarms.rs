@@ -468,7 +468,7 @@ impl Alarms {
     }
 
     fn corruption(&self) -> Option<Finding> {
-        let damage = self.store.damage().met();
+        let damage = self.store.damage().summary();
         let mut reported = self.damage.lock();
         reported.has_grown = damage.times > reported.times;
         reported.times = damage.times;
@@ -664,8 +664,8 @@ impl Alarms {
                 found.extend(links::slow_link(
                     *node, member, seen, &own_label, round_trip, throughput,
                 ));
-                let heard =
-                    seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
+                let heard = seen.is_sending(SteadyTime::now().as_millis())
+                    || self.cluster.has_recent_traffic(*node);
                 let trouble = self.membership.reach.trouble(*node);
                 let evidence = members::PeerEvidence {
                     exit_reason,

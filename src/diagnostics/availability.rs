@@ -26,7 +26,7 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
@@ -229,7 +229,9 @@ impl Availability {
     pub async fn view(&self) -> AvailabilityView {
         let (records, unanswered) = self
             .cluster
-            .ask_all(Question::Availability, ASK_WITHIN, async { self.record() })
+            .ask_all(Question::Availability, DIAGNOSIS_TIMEOUT, async {
+                self.record()
+            })
             .await;
         let summary = Summary::of(&records, self.cluster.time_ms());
 

@@ -33,7 +33,7 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::drill::spare;
@@ -41,7 +41,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{Everything, ReadFrom, Reader, Want};
+use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom, Reader};
 use ringfort_store::log_file::{Bounds, Writer};
 use ringfort_store::partition::open::DiskStore;
 
@@ -209,7 +209,7 @@ impl BlackBox {
                     &DiagnosisRequest::LogEnd {
                         log: log.to_owned(),
                     },
-                    ASK_WITHIN,
+                    DIAGNOSIS_TIMEOUT,
                 )
                 .await
             else {
@@ -236,7 +236,7 @@ impl BlackBox {
                         log: log.to_owned(),
                         lines,
                     },
-                    ASK_WITHIN,
+                    DIAGNOSIS_TIMEOUT,
                 )
                 .await
             else {
@@ -354,7 +354,7 @@ impl BlackBox {
         ) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
-        self.cluster.stamp_with(Arc::new(logs.clone()));
+        self.cluster.set_log_clock(Arc::new(logs.clone()));
         let _already_kept = self.logs.set(logs.clone());
     }
 
@@ -378,11 +378,11 @@ fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     let Some(known) = known else { return Ok(0) };
     // Find that line, or the one before it if a power cut lost it.
     for since in [known, 0] {
-        let want = Want {
+        let want = PageQuery {
             since,
             until: known,
             lines_max: 1,
-            ..Want::default()
+            ..PageQuery::default()
         };
         if let Some(line) = reader
             .page(ReadFrom::Before(u64::MAX), &want, &Everything)?
@@ -397,10 +397,10 @@ fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
 
 fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
     let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
-    let want = Want {
+    let want = PageQuery {
         bytes_max: BOX_PAGE_BYTES_MAX,
         lines_max: BOX_LINES_MAX,
-        ..Want::default()
+        ..PageQuery::default()
     };
     let page = reader.page(ReadFrom::From(from), &want, &Everything)?;
     let lines = page

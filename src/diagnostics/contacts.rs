@@ -13,7 +13,7 @@ use ringfort_net::call::Endpoint;
 use ringfort_net::resolve;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::hub::HubClient;
 use ringfort_runtime::join::join_all;
@@ -96,7 +96,7 @@ fn of_settings(settings: &Settings) -> Vec<Contact> {
     let relay = settings
         .mail
         .as_ref()
-        .and_then(|it| mail::place(&it.server));
+        .and_then(|it| mail::parse_relay_url(&it.server));
     let direct = [
         (
             relay.map(|(host, port, _)| ringfort_base::listen::with_port(&host, port)),
@@ -169,7 +169,7 @@ impl Contacts {
         self.control.catch_up_if_possible().await;
         let (lists, unanswered) = self
             .cluster
-            .ask_all(Question::Contacts, ASK_WITHIN, self.here())
+            .ask_all(Question::Contacts, DIAGNOSIS_TIMEOUT, self.here())
             .await;
         let mut all = BTreeMap::<Contact, BTreeSet<String>>::new();
         for mut contact in lists.into_iter().flatten() {

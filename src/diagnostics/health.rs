@@ -84,11 +84,11 @@ impl DiskMonitor {
 
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.look_at_roots();
-        let space = space::look(self.disk.dir())?;
+        let space = space::measure(self.disk.dir())?;
         let disk_full = space.is_short(self.disk.reserve());
         self.store
             .progress()
-            .hold_proofs(!space.has_files_for_a_proof());
+            .suspend_checkpoints(!space.has_files_for_checkpoint());
         self.store.set_short_of_space(disk_full);
         let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
         let mut health = self.disk.health.write();
@@ -119,7 +119,7 @@ impl DiskMonitor {
                 "whether the directories of this node are there changed"
             );
             health.gone = gone;
-            self.store.set_adrift(health.keeps_nothing());
+            self.store.set_files_missing(health.keeps_nothing());
         }
     }
 

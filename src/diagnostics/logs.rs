@@ -173,7 +173,7 @@ impl LogClock for Logs {
         Self::stamp(self).0
     }
 
-    fn hear(&self, stamp: u64) {
+    fn observe(&self, stamp: u64) {
         Self::hear(self, Stamp(stamp));
     }
 }

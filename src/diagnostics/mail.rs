@@ -384,7 +384,7 @@ impl Mailer {
             .node
             .and_then(|node| self.control.node_names().remove(&node))
             .unwrap_or_else(|| "the cluster".to_owned());
-        let subject = format!("Ringfort: {about} {}", first.code.says());
+        let subject = format!("Ringfort: {about} {}", first.code.description());
         if self
             .mail_within_limit(options, ledger, &subject, findings(&new))
             .await?

@@ -37,7 +37,7 @@ use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::peer::PeerFiles;
 use ringfort_store::identity::{Identity, peer};
-use ringfort_store::memory::{MemoryFile, Own};
+use ringfort_store::memory::{JournalState, MemoryFile};
 use ringfort_store::{identity, memory};
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
 /// that as a rollback, and the only voter would lose its vote.
 fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
     let (memory, _) = MemoryFile::open(&dir.sub("journal"))?;
-    let renumbered = Own {
+    let renumbered = JournalState {
         journal: rng::nonzero_u64()?,
         doubt: None,
     };

@@ -8,7 +8,7 @@ use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_store::partition::open::DiskStore;
 
 /// An even spread gives each partition 0.4 %.
@@ -48,7 +48,7 @@ impl Skew {
         let own = async { self.local_key_counts(bucket) };
         let (responses, _) = self
             .cluster
-            .ask_all(Question::KeyCounts(bucket), ASK_WITHIN, own)
+            .ask_all(Question::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, own)
             .await;
 
         let count_of = |partition| {

@@ -335,7 +335,7 @@ impl Supervisor<'_> {
 
 /// A full disk is not the release's fault.
 fn may_fall_back(data: &Path) -> bool {
-    slots::way_back(data).is_some()
+    slots::rollback_release(data).is_some()
         && !DataLocation {
             data: data.to_owned(),
             reserve: 0,

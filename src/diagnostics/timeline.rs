@@ -41,7 +41,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
+use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
 use ringfort_store::log_file::{Bounds, Writer};
 
 /// Bytes of the timeline on disk. At about 300 per entry, that is tens of thousands of entries:
@@ -434,11 +434,11 @@ impl Timeline {
                 .map(|line| Stamp(line.mark.stamp));
             let since = Stamp::of_ms(since_ms).0;
             let until = until(copy_end);
-            let want = Want {
+            let want = PageQuery {
                 since,
                 until,
                 lines_max: TIMELINE_PAGE_MAX,
-                ..Want::default()
+                ..PageQuery::default()
             };
             let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
             page.map_err(|source| NodeError::Io {

@@ -21,7 +21,7 @@ use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::cache::{Ask, Job, LastDrop, Leases, SOURCES_MAX, State, Ticket};
+use ringfort_proto::cache::{Ask, ComputationId, LastDrop, Leases, SOURCES_MAX, State, Ticket};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, coding};
 use ringfort_runtime::Runtime;
@@ -44,7 +44,7 @@ pub struct Cache {
     /// Signals that the lease of a computation was released. Several computations may share one
     /// signal.
     released: [Notify; 32],
-    lines: Mutex<BTreeMap<Job, Arc<leases::Line>>>,
+    lines: Mutex<BTreeMap<ComputationId, Arc<leases::Line>>>,
     hits: AtomicU64,
     tickets: AtomicU64,
     outdated: AtomicU64,
@@ -62,7 +62,7 @@ pub struct CacheQuery {
 
 impl CacheQuery {
     /// The id of the computation of this result from `basis`.
-    fn job(&self, basis: ComputationBasis) -> Job {
+    fn job(&self, basis: ComputationBasis) -> ComputationId {
         basis
             .state
             .job(&self.key, basis.last_drop.unwrap_or_default())
@@ -89,7 +89,7 @@ pub enum Lookup {
     /// No valid result is stored. Holds a ticket if the caller may write.
     Miss(Option<String>),
     /// Another caller has the ticket.
-    Computing(Job),
+    Computing(ComputationId),
 }
 
 fn bad_source(reason: String) -> NodeError {

@@ -31,7 +31,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::admission::share::{Owner, Share};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -234,7 +234,7 @@ impl Subsystem for Fleets {
                     "read": it.read, "write": it.write, "limit": it.rate, "volume": it.volume, "blocked": it.blocked,
                 })
             };
-            let devices = self.last_seen.count(None, ASK_WITHIN).await;
+            let devices = self.last_seen.count(None, DIAGNOSIS_TIMEOUT).await;
             json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>(), "devices": devices })
         }))
     }

@@ -320,7 +320,7 @@ impl Indexes {
         let found = if foreign.is_empty() {
             let turn = self
                 .permits
-                .rows_turn()
+                .wait_for_rows_permit()
                 .await
                 .map_err(|_busy| Why::NotYet)?;
             let keys = self.keys.clone();

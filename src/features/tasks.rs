@@ -437,7 +437,9 @@ impl TaskService {
             request,
         }
         .encode();
-        let mut answer = self.cluster.ask(leader, Lane::Requests, body, within);
+        let mut answer = self
+            .cluster
+            .send_request(leader, Lane::Requests, body, within);
         // A frozen leader never answers, and heartbeats must reach its successor in time.
         while self.control.group.leader().is_none_or(|now| now == leader) {
             match timeout(CONTROL_TICK, &mut answer).await {

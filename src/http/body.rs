@@ -236,7 +236,7 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
             ..Arriving::new(body)
         };
         loop {
-            drill::meet_feed();
+            drill::maybe_panic_in_feed();
             let piece = match arriving.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,

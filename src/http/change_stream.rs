@@ -16,7 +16,7 @@ use ringfort_apps::web::LiveGrant;
 use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
-use ringfort_runtime::admission::WaitPlace;
+use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
@@ -77,7 +77,7 @@ struct Stream<S> {
     grant: Option<Box<LiveGrant>>,
     beats: Interval,
     contact_due: Instant,
-    _place: WaitPlace,
+    _place: WaitPermit,
 }
 
 /// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its

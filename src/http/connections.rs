@@ -98,7 +98,7 @@ impl ConnectionTable {
     pub fn of_node(node: &Node) -> Self {
         Self::with(
             node.permits.connections,
-            node.permits.connection_places.clone(),
+            node.permits.connection_permits.clone(),
             Some(node.outcomes.clone()),
         )
     }

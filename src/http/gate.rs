@@ -117,7 +117,7 @@ impl Gate {
         }
 
         let work = flight::begin_work(route.operation as usize);
-        drill::meet_request();
+        drill::maybe_panic_in_request();
         let from = request
             .extensions()
             .get::<Peer>()

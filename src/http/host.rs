@@ -47,7 +47,7 @@ fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
 
 /// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
-    check_by(request, |name| node.configuration.is_called(name)).inspect_err(|problem| {
+    check_by(request, |name| node.configuration.has_name(name)).inspect_err(|problem| {
         let from = request
             .extensions()
             .get::<Peer>()

@@ -22,7 +22,7 @@ pub fn check(node: &Node) -> Result<(), Problem> {
             private(&reason)
         );
         unavailable("draining", detail)
-    } else if !node.cluster.is_serving() || !node.cluster.has_met() {
+    } else if !node.cluster.is_serving() || !node.cluster.has_seen_majority() {
         let detail = match node
             .durability
             .loss()

@@ -19,7 +19,7 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::hub::{HubCommand, HubState, News, Offer};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::{Configuration, Settings};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -177,7 +177,7 @@ impl Ledger {
     /// That of each machine that responds, beginning with this one.
     pub(crate) async fn last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
         self.cluster
-            .ask_all(Question::CheckIn, ASK_WITHIN, async {
+            .ask_all(Question::CheckIn, DIAGNOSIS_TIMEOUT, async {
                 self.last_check_in()
             })
             .await

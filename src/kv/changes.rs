@@ -101,7 +101,7 @@ impl Keys {
         let frame = self
             .0
             .cluster
-            .ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET)
+            .send_request(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET)
             .await
             .ok()?;
 

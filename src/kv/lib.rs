@@ -112,7 +112,7 @@ impl Keys {
         left_ms: u64,
         request: Request,
     ) -> Vec<u8> {
-        self.0.cluster.question_at(
+        self.0.cluster.encode_request(
             view,
             partition,
             self.0.store.floor(partition),

@@ -189,7 +189,7 @@ impl Keys {
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        let permit = Arc::new(self.0.permits.list_turn().await?);
+        let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         Self::visit_walk(
             Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).at(snapshot),
             visit,
@@ -206,7 +206,7 @@ impl Keys {
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        let permit = Arc::new(self.0.permits.list_turn().await?);
+        let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         Self::visit_walk(
             Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).settling_every_row(),
             visit,
@@ -344,7 +344,7 @@ impl Keys {
         (depth, limit): (Depth, usize),
         mut take: impl FnMut(Entry, Listed) -> Offer,
     ) -> Result<Option<Vec<u8>>, NodeError> {
-        let permit = Arc::new(self.0.permits.list_turn().await?);
+        let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let skip_until = SteadyTime::now() + SKIPPING_TIME_MAX;
         let way = range.way;

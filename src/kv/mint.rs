@@ -397,6 +397,6 @@ pub fn memory() -> Memory {
     let now = SteadyTime::now();
     Memory {
         now_ms: now.as_millis(),
-        just_begun: now.since(SteadyTime::origin()) < OP_ID_GRACE,
+        has_just_started: now.since(SteadyTime::origin()) < OP_ID_GRACE,
     }
 }

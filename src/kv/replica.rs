@@ -267,7 +267,7 @@ impl Replica {
         let cluster = Arc::clone(&self.cluster);
         worker::spawn_for_request("forwarded write", async move {
             let ended = coordinator::to_ended(keys.coordinate(request).await);
-            cluster.say(from, &Notice::Ended { job, ended });
+            cluster.send_notice(from, &Notice::Ended { job, ended });
         });
         Response::Received
     }

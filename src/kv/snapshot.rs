@@ -157,7 +157,10 @@ impl Keys {
                 let body = cluster
                     .frame(Request::Snapshot(id, request.clone()), budget)
                     .encode();
-                let frame = cluster.ask(node, Lane::Requests, body, budget).await.ok()?;
+                let frame = cluster
+                    .send_request(node, Lane::Requests, body, budget)
+                    .await
+                    .ok()?;
                 (frame.response, frame.view)
             };
             matches!(response, Response::Received).then_some((node, view))

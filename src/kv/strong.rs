@@ -521,7 +521,7 @@ impl Strong {
             request: Box::new(request.clone()),
         };
 
-        let body = self.cluster.question_at(
+        let body = self.cluster.encode_request(
             &self.control.view(),
             key.partition(),
             0,
@@ -529,7 +529,9 @@ impl Strong {
             request,
         );
 
-        let mut response = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
+        let mut response = self
+            .cluster
+            .send_request(to, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
@@ -590,7 +592,7 @@ impl Strong {
             || self
                 .cluster
                 .wire()
-                .and_then(|wire| wire.heard_ago(node))
+                .and_then(|wire| wire.time_since_received(node))
                 .is_some_and(|ago| ago < SILENCE_MAX)
     }
 

@@ -104,7 +104,7 @@ impl Node {
                 (None, 0, refusal(&frame.request))
             }
             Ok(frame) => {
-                self.cluster.hear_stamp(frame.stamp);
+                self.cluster.observe_stamp(frame.stamp);
 
                 // Take the purge floor before anything is read, so that the response's data is at
                 // least as new as the floor.

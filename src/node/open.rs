@@ -252,7 +252,7 @@ pub async fn open(
 
     let io_error = |doing| move |source| NodeOpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
-    let birth = recovery::Birth {
+    let birth = recovery::JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
@@ -295,7 +295,7 @@ pub async fn open(
     let owner = Owner {
         cluster: identity.cluster,
         node: identity.node,
-        newborn: !identity.born,
+        is_first_start: !identity.born,
     };
     let state = group.state();
     let open_store =
@@ -334,7 +334,7 @@ pub async fn open(
         .map_err(io_error("looking at free space"))?;
 
     lanes.cluster.get_or_init(|| node.cluster.clone());
-    node.cluster.joins_by(lanes);
+    node.cluster.set_wire(lanes);
     inbox.set_node(node.clone());
     Ok(OpenNode {
         node,
@@ -652,7 +652,7 @@ fn start_transport(
 async fn open_group(
     dir: &DataDir,
     identity: &Identity,
-    birth: recovery::Birth,
+    birth: recovery::JournalIdentity,
     lanes: &Arc<Lanes>,
     on_poison: OnPoison,
 ) -> Result<(Group, Report), NodeOpenError> {
@@ -747,7 +747,7 @@ fn log_replay(journal: &'static str, report: &Report) {
             "an unfinished last write was cut off; it was never acked"
         );
     }
-    for mended in &report.mended {
+    for mended in &report.repairs {
         tracing::warn!(journal, "{mended}");
     }
     tracing::info!(

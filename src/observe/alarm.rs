@@ -215,7 +215,7 @@ impl Board {
     pub fn update(&mut self, found: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         for finding in found {
-            let wait_ms = finding.key.code.patience().raise_ms.max(finding.doubt_ms);
+            let wait_ms = finding.key.code.delays().raise_ms.max(finding.doubt_ms);
             let entry = self.entries.entry(finding.key).or_insert_with(|| Entry {
                 finding: finding.clone(),
                 first_ms: steady_ms,
@@ -233,7 +233,7 @@ impl Board {
         self.entries.retain(|key, entry| {
             let gone_ms = steady_ms.saturating_sub(entry.last_ms);
             // A finding that is not an alarm yet starts over once it is missing from a check.
-            gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.patience().clear_ms)
+            gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.delays().clear_ms)
         });
 
         for entry in self.entries.values_mut() {

@@ -12,16 +12,16 @@ use ringfort_base::checksum::{self, HmacKey, Running};
 use ringfort_base::codec;
 
 pub const SOURCES_MAX: usize = 8;
-/// The state takes the rest of a stored content type.
+/// The longest content type of a result. The [`State`] takes the rest of the stored content type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
-/// After this time the next caller gets a ticket.
+/// How long a lease lasts. After that the next caller gets a ticket.
 pub const LEASE_MS: u64 = 30_000;
-/// Leases that one node remembers. Beyond it the oldest ends early, and its result may be computed
-/// twice.
+/// The most leases that one node remembers. Beyond it the oldest ends early, and its result may be
+/// computed twice.
 const LEASES_MAX: usize = 100_000;
 /// The internal bucket that has a key for each dropped result.
 pub const DROPS_BUCKET: &str = "~cache-drops";
-/// A computation that takes longer can miss a drop.
+/// How long a drop is remembered. A computation that takes longer can miss it.
 pub const DROP_KEPT_MS: u64 = 86_400_000;
 const PARAMETER: &str = "; ringfort-sources=";
 
@@ -31,7 +31,7 @@ pub struct State([u8; 16]);
 
 /// Names the computation of one result from one state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Job(pub u64);
+pub struct ComputationId(pub u64);
 
 /// Names the latest drop of a result. The result's own tombstone would not do: a later result
 /// replaces it, and a purge removes it within seconds.
@@ -74,8 +74,8 @@ impl State {
     }
 
     /// A drop changes the job, so the next caller does not wait for a result that will be refused.
-    pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> Job {
-        Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
+    pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> ComputationId {
+        ComputationId(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
     }
 
     /// The content type under which a result is stored. So a result stays an ordinary value, also
@@ -97,11 +97,11 @@ impl State {
     }
 }
 
-/// The right to store one result. Any node takes it, because it is signed with the cluster's
+/// The right to store one result. Any node accepts it, because it is signed with the cluster's
 /// secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
-    /// Buckets and keys.
+    /// The bucket and key of each source.
     pub sources: Vec<(String, Vec<u8>)>,
     pub state: State,
     /// None if the cluster had no [`DROPS_BUCKET`].
@@ -134,36 +134,37 @@ impl Ticket {
     pub fn decode(text: &str, secret: &HmacKey, result: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
+
         // Compared as numbers, so that the timing does not reveal how many bytes match.
-        let fits = u128::from_le_bytes(*signature)
+        let is_authentic = u128::from_le_bytes(*signature)
             == u128::from_le_bytes(Self::signature(secret, result, body));
-        let first = || {
-            codec::unseal(1, b"", body).map(|(sources, state)| Self {
+
+        let ticket = if let Ok((sources, state, last_drop)) = codec::unseal(2, b"", body) {
+            Self {
+                sources,
+                state,
+                last_drop: Some(last_drop),
+            }
+        } else {
+            let (sources, state) = codec::unseal(1, b"", body).ok()?;
+            Self {
                 sources,
                 state,
                 last_drop: None,
-            })
+            }
         };
-        let second = codec::unseal(2, b"", body).map(|(sources, state, it)| Self {
-            sources,
-            state,
-            last_drop: Some(it),
-        });
-        second
-            .or_else(|_other_version| first())
-            .ok()
-            .filter(|_| fits)
+        is_authentic.then_some(ticket)
     }
 }
 
-/// What a node asks the owner of a lease. The answer says whether the lease was free. Variants are
+/// A request to the owner of a lease. The response is whether the lease was free. Variants are
 /// appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
     Take,
     Look,
-    /// Answered when the lease is released, or after a moment. It takes nothing, so the caller may
-    /// give up meanwhile.
+    /// Waits until the lease is released, or for a short time. It does not take the lease, so the
+    /// caller may give up meanwhile.
     Await,
     Release,
 }
@@ -171,14 +172,14 @@ pub enum Ask {
 /// The running computations of the results whose first live owner is this node.
 #[derive(Debug, Default)]
 pub struct Leases {
-    until_ms: BTreeMap<Job, u64>,
+    until_ms: BTreeMap<ComputationId, u64>,
     /// Ordered by expiry, including released leases.
-    ends: VecDeque<(Job, u64)>,
+    ends: VecDeque<(ComputationId, u64)>,
 }
 
 impl Leases {
     /// Returns whether the lease was free.
-    pub fn ask(&mut self, job: Job, ask: Ask, now_ms: u64) -> bool {
+    pub fn ask(&mut self, job: ComputationId, ask: Ask, now_ms: u64) -> bool {
         while let Some(&(old, until_ms)) = self.ends.front()
             && (until_ms <= now_ms || self.ends.len() > LEASES_MAX)
         {
@@ -187,6 +188,7 @@ impl Leases {
                 self.until_ms.remove(&old);
             }
         }
+
         let is_free = !self.until_ms.contains_key(&job);
         match ask {
             Ask::Take if is_free => {
@@ -311,11 +313,11 @@ mod tests {
     #[test]
     fn one_caller_has_a_lease_until_it_is_released_or_over() {
         let mut leases = Leases::default();
-        let job = Job(1);
+        let job = ComputationId(1);
         assert!(
             leases.ask(job, Ask::Look, 0)
                 && leases.ask(job, Ask::Take, 0)
-                && leases.ask(Job(2), Ask::Take, 0)
+                && leases.ask(ComputationId(2), Ask::Take, 0)
         );
         assert!(!leases.ask(job, Ask::Take, 1));
         leases.ask(job, Ask::Release, 2);

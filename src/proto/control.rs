@@ -127,8 +127,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that was made under a clock far ahead is refused too, or it would last as much
-    /// longer.
+    /// Whether the session is unexpired. One that was created under a clock far ahead is refused
+    /// too, because it would outlast its TTL by as much.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let left = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
         !left.is_zero() && left <= 2 * ringfort_base::limits::SESSION_TTL
@@ -379,8 +379,8 @@ pub enum Command {
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first entry of a leader's run, with a random id. Only [`State::apply_entry`] gives it an
-    /// effect.
+    /// The first entry of a new leader, with a random id. It has an effect only in
+    /// [`State::apply_entry`].
     BeginBranch {
         id: u64,
     },
@@ -531,8 +531,9 @@ impl State {
     /// Validates and applies a command. An error leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
         self.check_level(command.level())?;
+
         match command {
-            Command::Begin(birth) => self.bootstrap(birth),
+            Command::Begin(identity) => self.bootstrap(identity),
             Command::PutBucket { name, definition } => self.put_bucket(name, definition),
             Command::RemoveBucket { name } => self.remove_bucket(name),
             Command::SetColumns { bucket, columns } => self.set_columns(bucket, columns),
@@ -560,7 +561,7 @@ impl State {
                 session,
                 password_hash,
             } => {
-                self.check_proved(&session.user, &password_hash)?;
+                self.check_password_unchanged(&session.user, &password_hash)?;
                 self.add_session(key, session)
             }
             Command::ChangePassword {
@@ -569,16 +570,15 @@ impl State {
                 proved_hash,
                 password_hash,
             } => {
-                self.check_proved(&session.user, &proved_hash)?;
+                self.check_password_unchanged(&session.user, &proved_hash)?;
                 self.set_password(session.user.clone(), password_hash)?;
                 self.add_session(key, session)?;
                 Ok(Applied::Changed)
             }
-            Command::RemoveSession { key } => Ok(if self.sessions.remove(&key).is_some() {
-                Applied::Removed
-            } else {
-                Applied::Unchanged
-            }),
+            Command::RemoveSession { key } => match self.sessions.remove(&key) {
+                Some(_) => Ok(Applied::Removed),
+                None => Ok(Applied::Unchanged),
+            },
             Command::Note | Command::NoteAccess => Ok(Applied::Noted),
             Command::Cluster(change) => self.change(change),
             Command::Recovered { generation } if generation > self.generation => {
@@ -676,17 +676,17 @@ impl State {
         scopes.is_some_and(|scopes| !scopes.iter().any(may_change))
     }
 
-    fn bootstrap(&mut self, birth: ClusterIdentity) -> Result<Applied, Refused> {
+    fn bootstrap(&mut self, identity: ClusterIdentity) -> Result<Applied, Refused> {
         if self.birth.is_some() {
             return Err(Refused::Begun);
         }
 
-        self.birth = Some(birth);
+        self.birth = Some(identity);
         // Keep higher counters: after a loss of the control state they already exceed every id that
         // it may have issued.
         self.next_bucket = self.next_bucket.max(1);
         self.next_token = self.next_token.max(1);
-        self.settle_first();
+        self.add_first_member();
         Ok(Applied::Made)
     }
 

@@ -26,7 +26,7 @@ mod tests;
 pub const BUCKET: &str = "~documents";
 /// A version travels in one control command.
 pub const BODY_BYTES_MAX: usize = 192 * 1024;
-/// Documents that are not removed.
+/// The most documents, not counting removed ones.
 pub const DOCUMENTS_MAX: usize = 64;
 /// Every node holds the bodies of current and staged versions in memory.
 const HELD_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -55,10 +55,10 @@ pub struct Version {
     pub from_ms: u64,
     pub made_ms: u64,
     pub author: String,
-    /// Its author named a `from`.
+    /// Whether its author specified a `from`.
     pub was_staged: bool,
     pub is_cancelled: bool,
-    /// None: this version removes the document.
+    /// `None` if this version removes the document.
     pub content: Option<Content>,
 }
 
@@ -67,14 +67,14 @@ pub struct Content {
     pub content_type: String,
     pub bytes: u64,
     pub sha256: [u8; 32],
-    /// None once it is in [`BUCKET`].
+    /// The body, or `None` once it has moved to [`BUCKET`].
     pub body: Option<Blob>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Draft {
     pub content: Option<Content>,
-    /// None: at once.
+    /// When the version comes into force. `None` means at once.
     pub from_ms: Option<u64>,
     /// The version that the author has seen; 0 if the document had none.
     pub based_on: Option<u64>,
@@ -207,7 +207,7 @@ impl Document {
             .ok()
     }
 
-    /// 0 without a version.
+    /// The number of the latest version, or 0 if there is none.
     pub fn last_number(&self) -> u64 {
         self.versions.last().map_or(0, |version| version.number)
     }
@@ -238,14 +238,14 @@ impl Document {
 
     /// The existing version that this draft would only repeat.
     pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
-        let holds = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
+        let current = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
         let is_timed_alike = draft
             .from_ms
-            .is_none_or(|from_ms| from_ms <= now_ms || from_ms == holds.from_ms);
+            .is_none_or(|from_ms| from_ms <= now_ms || from_ms == current.from_ms);
         (is_timed_alike
-            && Version::identity(holds.content.as_ref())
+            && Version::identity(current.content.as_ref())
                 == Version::identity(draft.content.as_ref()))
-        .then_some(holds)
+        .then_some(current)
     }
 
     /// A staged version will override a change made before its time, so the author must show that
@@ -334,14 +334,21 @@ impl Documents {
             DocumentCommand::Archive { name, number } => {
                 let is_due = self
                     .to_archive()
-                    .any(|(of, version)| *of == name && version.number == number);
+                    .any(|(document, version)| *document == name && version.number == number);
+                if !is_due {
+                    return Ok(Applied::Unchanged);
+                }
+
                 let version = self
                     .all
                     .get_mut(&name)
-                    .filter(|_| is_due)
                     .and_then(|document| document.version_mut(number));
                 let body = version.and_then(|version| version.content.as_mut()?.body.take());
-                Ok(body.map_or(Applied::Unchanged, |_| Applied::Changed))
+                Ok(if body.is_some() {
+                    Applied::Changed
+                } else {
+                    Applied::Unchanged
+                })
             }
             DocumentCommand::Restore {
                 name,
@@ -353,6 +360,7 @@ impl Documents {
 
     fn put(&mut self, name: String, draft: Draft, floor: u64) -> Result<Applied, Refused> {
         check_name(&name)?;
+
         let empty = Document::default();
         let now_ms = draft.at_ms.max(self.sealed_ms);
         let document = if draft.content.is_some() {
@@ -363,20 +371,25 @@ impl Documents {
         if document.same_as(&draft, now_ms).is_some() {
             return Ok(Applied::Unchanged);
         }
+
         self.check_from(&draft)?;
         document.check_basis(&name, draft.based_on, now_ms)?;
         if let Some(content) = &draft.content {
             self.check_room(content, !document.is_in_use(now_ms), now_ms)?;
         }
+
         let number = document.last_number().max(floor) + 1;
         let from_ms = draft
             .from_ms
             .unwrap_or(0)
             .max(draft.at_ms)
             .max(self.sealed_ms.saturating_add(1));
-        let was_staged = draft.from_ms.is_some_and(|wanted_ms| wanted_ms > now_ms);
+        let was_staged = draft
+            .from_ms
+            .is_some_and(|requested_ms| requested_ms > now_ms);
         // The seal puts a version for "now" in force also on a node whose clock is behind.
         self.sealed_ms = if was_staged { now_ms } else { from_ms };
+
         let Draft {
             content,
             author,
@@ -400,6 +413,7 @@ impl Documents {
         let Some(from_ms) = draft.from_ms else {
             return Ok(());
         };
+
         let from = tick_text(from_ms);
         let now = tick_text(draft.at_ms);
         if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
@@ -414,6 +428,7 @@ impl Documents {
                 tick_text(self.sealed_ms)
             )));
         }
+
         Ok(())
     }
 
@@ -447,6 +462,7 @@ impl Documents {
                 "all documents together may have {VERSIONS_MAX} versions"
             ));
         }
+
         Ok(())
     }
 
@@ -464,6 +480,7 @@ impl Documents {
                 "the time of version {number}, {from}, has come; replace it with a new version"
             )));
         }
+
         if let Some(version) = self
             .all
             .get_mut(name)
@@ -480,14 +497,17 @@ impl Documents {
         if !self.is_used() {
             return Applied::Unchanged;
         }
+
         for document in self.all.values_mut() {
-            let immediate = document
-                .versions
-                .iter_mut()
-                .filter(|version| !version.was_staged);
-            immediate.for_each(|version| version.from_ms = version.from_ms.min(at_ms));
+            for version in &mut document.versions {
+                if !version.was_staged {
+                    version.from_ms = version.from_ms.min(at_ms);
+                }
+            }
         }
-        (self.sealed_ms, self.resets) = (self.sealed_ms.min(at_ms), self.resets + 1);
+
+        self.sealed_ms = self.sealed_ms.min(at_ms);
+        self.resets += 1;
         Applied::Changed
     }
 
@@ -502,6 +522,7 @@ impl Documents {
             return Err(Reason::Conflict
                 .because(format!("document `{name}` was changed during the restore")));
         }
+
         self.sealed_ms = self.sealed_ms.max(sealed_ms);
         self.all.entry(name).or_default().versions.push(version);
         Ok(Applied::Changed)

@@ -14,7 +14,7 @@ pub const FIELD: &str = "due";
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Searches overlap by this much, because a row reaches the index some time after its `due` was
 /// chosen.
-const LOOK_BACK_MS: u64 = 5_000;
+const OVERLAP_MS: u64 = 5_000;
 /// How often a search starts from time zero, because repair, handoff and imports add rows that were
 /// due long ago.
 const SWEEP_EVERY_MS: u64 = 60_000;
@@ -58,21 +58,18 @@ impl Cursor {
         }
 
         // A row that was written just before a jump is long overdue when it reaches the index.
-        if let Some(before_ms) = self
-            .searched_ms
-            .replace(now_ms)
-            .filter(|before_ms| now_ms >= before_ms + SWEEP_EVERY_MS)
+        if let Some(before_ms) = self.searched_ms.replace(now_ms)
+            && now_ms >= before_ms + SWEEP_EVERY_MS
         {
             self.jump_ms = Some((before_ms, now_ms));
         }
-        if let Some((before_ms, _)) = self
-            .jump_ms
-            .filter(|(_, after_ms)| now_ms.abs_diff(*after_ms) < LOOK_BACK_MS)
+        if let Some((before_ms, after_ms)) = self.jump_ms
+            && now_ms.abs_diff(after_ms) < OVERLAP_MS
         {
-            self.rewind_to(before_ms.saturating_sub(LOOK_BACK_MS));
+            self.rewind_to(before_ms.saturating_sub(OVERLAP_MS));
         }
 
-        let recent_ms = now_ms.saturating_sub(LOOK_BACK_MS);
+        let recent_ms = now_ms.saturating_sub(OVERLAP_MS);
         std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
     }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::call::{ObjectCall, ObjectResponse};
 use crate::app::once::OnceScope;
-use crate::cache::{Ask, Job};
+use crate::cache::{Ask, ComputationId};
 use crate::change_log::request::{SinkRequest, SinkResponse};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
@@ -37,10 +37,10 @@ use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 /// The format of requests and responses. Version 2 added the stamp.
 const VERSION: u8 = 2;
 /// These tags enter the checksum, so that one kind of message never decodes as another.
-const QUESTION: &[u8] = b"question";
-const ANSWER: &[u8] = b"answer";
-const WORD: &[u8] = b"word";
-const VOUCHED: &[u8] = b"vouched";
+const REQUEST_TAG: &[u8] = b"question";
+const RESPONSE_TAG: &[u8] = b"answer";
+const NOTICE_TAG: &[u8] = b"word";
+const VOUCHED_TAG: &[u8] = b"vouched";
 
 /// An index key on the wire. [`WireKey::get`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ impl Sealed {
 /// A write that is forwarded to an owner, which may mint its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forwarded {
-    /// The forwarding node's id for it. [`Notice::Ended`] repeats it.
+    /// The forwarding node's id for this write. [`Notice::Ended`] repeats it.
     pub job: u64,
     pub key: WireKey,
     pub action: Action,
@@ -108,7 +108,7 @@ pub struct Forwarded {
     pub op: OpId,
     /// Whether `op` comes from an `Idempotency-Key`.
     pub keyed: bool,
-    /// `?w=`.
+    /// The write quorum, if the client chose one with `?w=`.
     pub w: Option<u8>,
 }
 
@@ -142,7 +142,7 @@ pub enum Merged {
 }
 
 impl Merged {
-    /// As the answer to a single [`Request::Merge`].
+    /// Converts this result into the response to a single [`Request::Merge`].
     pub fn response(self, round: u32) -> Response {
         match self {
             Self::Held(top) => Response::Held { top, round },
@@ -153,7 +153,7 @@ impl Merged {
     }
 }
 
-/// Variants are appended, never reordered.
+/// A request to a peer. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Merges this object into the owner's copy.
@@ -204,8 +204,8 @@ pub enum Request {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Asks which journal positions the node remembers of the sender. A node answers this before it
-    /// answers anything else.
+    /// Requests the journal positions that the node remembers of the sender. A node serves this
+    /// request before it serves any other.
     Remember,
     /// Asks which of these tombstones may be purged. The node raises its floor, or refuses if it is
     /// already that high.
@@ -221,11 +221,11 @@ pub enum Request {
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// Asks for diagnostic data. A node answers this in every state.
+    /// Requests diagnostic data. A node responds to this in every state.
     Diagnosis(Box<DiagnosisRequest>),
     /// For the scheduler of tasks, on the leader of the control group.
     Task(Box<TaskRequest>),
-    /// Several merges, of any partitions. The answer is always [`Response::Merged`].
+    /// Several merges, of any partitions. The response is always [`Response::Merged`].
     Merges(Vec<Merge>),
     /// Asks which keys of this bucket became durable after this position, and waits briefly for
     /// one.
@@ -233,9 +233,9 @@ pub enum Request {
         bucket: BucketId,
         after: Option<Cursor>,
     },
-    /// About the computation of a cached result.
+    /// A request for the lease on the computation of a cached result.
     Lease {
-        job: Job,
+        job: ComputationId,
         ask: Ask,
     },
     /// Reports that the receiver's row for this present id was removed.
@@ -244,22 +244,22 @@ pub enum Request {
         id: String,
     },
     Sink(Box<SinkRequest>),
-    /// About strong keys of any partitions. The answer is [`Response::Votes`].
+    /// Paxos requests for strong keys of any partitions. The response is [`Response::Votes`].
     Votes(Vec<Question>),
-    /// Asks the receiver to propose this request. The answer is [`Response::Decided`].
+    /// Asks the receiver to propose this request. The response is [`Response::Decided`].
     HandOver {
         key: WireKey,
         request: Box<operation::Request>,
     },
-    /// Its epoch is that of [`Request::Rows`].
+    /// A request for an index. Its epoch has the same meaning as in [`Request::Rows`].
     Index(Box<IndexRequest>),
     /// Asks for the contexts of the owner's copies, for keys of any partitions, each with the
     /// sender's epoch.
     Contexts(Vec<(WireKey, u64)>),
-    /// With the app's revision at the sender.
+    /// A call of an object, with the app's revision at the sender.
     Call(u64, Box<ObjectCall>),
     Queue(BucketId, QueueRequest),
-    /// With the snapshot's id.
+    /// A step of the snapshot with this id.
     Snapshot(u64, SnapshotRequest),
     /// The tree of each bucket that both nodes own.
     Trees {
@@ -287,7 +287,7 @@ pub enum Retired {}
 pub struct RangeSum {
     pub scope: Scope,
     pub after: Option<WireKey>,
-    /// Included. `None` is the end of the partition.
+    /// The last key of the range, inclusive. `None` is the end of the partition.
     pub until: Option<WireKey>,
     pub sum: u64,
 }
@@ -353,7 +353,7 @@ pub enum Holding {
     Damaged,
 }
 
-/// Variants are appended, never reordered.
+/// The response to a [`Request`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     Held {
@@ -426,7 +426,7 @@ pub struct ResponseFrame {
     pub response: Response,
 }
 
-/// Tells the node that forwarded a write why nothing was stored.
+/// Why a forwarded write stored nothing, as reported to the node that forwarded it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     Refused(Refusal),
@@ -488,14 +488,14 @@ pub enum Notice {
     LastWords {
         reason: String,
     },
-    /// About the link to a second site.
+    /// An update on the link to a second site.
     Site(Box<News>),
     /// An earlier run of the receiver had this start number, which is higher than that of its
     /// current run. Releases before 0.6.0 do not know this variant.
     EarlierStart(u64),
 }
 
-macro_rules! travels {
+macro_rules! impl_codec {
     ($type:ty, $context:expr, $body_bytes:expr) => {
         impl $type {
             pub fn encode(&self) -> Vec<u8> {
@@ -510,24 +510,24 @@ macro_rules! travels {
     };
 }
 
-travels!(
+impl_codec!(
     RequestFrame,
-    QUESTION,
+    REQUEST_TAG,
     |frame| if let Request::Merge { object, .. } = &frame.request {
         object.len() + 64
     } else if let Request::Merges(merges) = &frame.request {
         merges.iter().map(Merge::approx_size).sum()
-    } else if let Request::Votes(questions) = &frame.request {
-        questions.iter().map(Question::approx_size).sum()
+    } else if let Request::Votes(requests) = &frame.request {
+        requests.iter().map(Question::approx_size).sum()
     } else if let Request::Contexts(keys) = &frame.request {
         keys.iter().map(|(key, _)| key.len() + 4).sum()
     } else {
         0
     }
 );
-travels!(
+impl_codec!(
     ResponseFrame,
-    ANSWER,
+    RESPONSE_TAG,
     |frame| if let Response::Object(Some(object)) = &frame.response {
         object.len()
     } else if let Response::Contexts(contexts) = &frame.response {
@@ -536,7 +536,7 @@ travels!(
         0
     }
 );
-travels!(Notice, WORD, |_| 0);
+impl_codec!(Notice, NOTICE_TAG, |_| 0);
 
 /// A response on the control lane with the node's journal positions, which the control layer itself
 /// does not know.
@@ -547,7 +547,7 @@ pub struct Vouched {
     pub body: Blob,
 }
 
-travels!(Vouched, VOUCHED, |vouched| vouched.body.0.len());
+impl_codec!(Vouched, VOUCHED_TAG, |vouched| vouched.body.0.len());
 
 fn read<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
     codec::unseal(VERSION, context, bytes)

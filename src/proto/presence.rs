@@ -1,4 +1,4 @@
-//! Presence says which ids of a bucket are online.
+//! Presence tracks which ids of a bucket are online.
 //!
 //! 1. The node that gets a renewal notes it in its [`table`], in memory.
 //! 2. An id is a key in an internal `siblings` bucket, with one [`Row`] for each node that holds
@@ -24,20 +24,20 @@ pub const VALUE_BYTES_MAX: usize = 1024;
 pub const TTL_MS_MIN: u64 = 1000;
 pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
-/// Ids of one bucket. Every node keeps all of them in memory.
+/// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
 /// Ids of one bucket that one device renews at one node. A token that devices share may go on up to
 /// [`IDS_OF_TOKENS_MAX`].
 pub const IDS_OF_A_DEVICE_MAX: u32 = 1000;
 pub const IDS_OF_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
-/// Buckets with presence. Each takes one of every node's watches.
+/// The most buckets with presence. Each takes one of every node's watches.
 pub const BUCKETS_MAX: usize = 16;
 /// A device token that reaches every bucket starts presence only while fewer than these have it.
 pub const BUCKETS_OF_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// A node answers a watch once a second, so it may have taken renewals that long after it was last
-/// heard.
-const UNHEARD_MS: u64 = 1000;
+/// A node responds to a watch once a second, so it may have accepted renewals for that long after
+/// its last response.
+const RESPONSE_INTERVAL_MS: u64 = 1000;
 const ROWS_BUCKET: &str = "~presence-";
 const VERSION: u8 = 1;
 const SEAL: &[u8] = b"presence";
@@ -86,7 +86,7 @@ impl Row {
     }
 }
 
-/// Since when an id is present, and its value; none without a row.
+/// Returns since when an id is present and its value, or `None` if it has no row.
 pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
     Some((
         rows.iter().map(|row| row.since_ms).min()?,
@@ -97,7 +97,7 @@ pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
 /// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is
 /// up.
 pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
-    away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + UNHEARD_MS)
+    away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + RESPONSE_INTERVAL_MS)
 }
 
 /// The change that a node wants to make to an id's rows.
@@ -124,10 +124,10 @@ pub struct Write {
 /// replaces, so a row that another node writes meanwhile stays.
 pub fn plan(
     stored: &Object,
-    wish: &Intent,
+    intent: &Intent,
     away_ms: impl Fn(NodeId) -> Option<u64>,
 ) -> Option<Write> {
-    let goes = |old: &Row| match wish {
+    let is_replaced = |old: &Row| match intent {
         Intent::Hold(new) => {
             old.node == new.node || old.value != new.value || away_ms(old.node).is_some()
         }
@@ -135,8 +135,9 @@ pub fn plan(
         Intent::Sweep => is_abandoned(old.ttl_ms, away_ms(old.node)),
         Intent::Remove => true,
     };
+
     let rows = Row::all_of(stored);
-    let row = if let Intent::Hold(new) = wish {
+    let row = if let Intent::Hold(new) = intent {
         let is_stored = rows
             .iter()
             .any(|old| old.node == new.node && old.ttl_ms == new.ttl_ms);
@@ -147,17 +148,21 @@ pub fn plan(
             since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms),
             ..new.clone()
         })
-    } else if rows.iter().any(goes) {
+    } else if rows.iter().any(is_replaced) {
         None
     } else {
         return None;
     };
+
     let mut replaces = Context::new();
-    // Tombstones go too, or they would pile up beside the rows.
+    // Tombstones are replaced too, or they would pile up beside the rows.
     let replaced = stored
         .siblings
         .iter()
-        .filter(|sibling| Row::of(sibling).is_none_or(|old| goes(&old)));
-    replaced.for_each(|sibling| replaces.add(sibling.dot));
+        .filter(|sibling| Row::of(sibling).is_none_or(|old| is_replaced(&old)));
+    for sibling in replaced {
+        replaces.add(sibling.dot);
+    }
+
     Some(Write { replaces, row })
 }

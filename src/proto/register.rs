@@ -23,7 +23,7 @@ use ringfort_base::time;
 /// How long a refused state is kept.
 pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
 
-/// Refused states of one id. A further one replaces the oldest.
+/// The most refused states of one id. A further one replaces the oldest.
 pub const REFUSED_MAX: usize = 16;
 
 /// The internal bucket with the refused states of a register.
@@ -58,7 +58,7 @@ pub struct Stored {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Row {
     pub fence: u64,
-    /// The text of a life, which may be over.
+    /// The id of the holder's program session, which may have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,7 +77,7 @@ pub struct Row {
     state_b64: Option<String>,
 }
 
-/// `null` is a state, not the lack of one.
+/// Deserializes JSON `null` as a state, instead of as a missing state.
 fn also_null<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
@@ -85,9 +85,14 @@ fn also_null<'de, D: Deserializer<'de>>(
 }
 
 impl Row {
-    /// The life that took the id last, unless it has released it or its fence is void.
+    /// The program session that took the id last, unless it has released the id or its fence is
+    /// void.
     pub fn holder(&self, floor: u64) -> Option<&str> {
-        self.holder.as_deref().filter(|_| self.fence > floor)
+        if self.fence > floor {
+            self.holder.as_deref()
+        } else {
+            None
+        }
     }
 
     pub fn may_save(&self, fence: u64, floor: u64) -> bool {
@@ -96,11 +101,13 @@ impl Row {
 
     pub fn take(&mut self, life: &Life, floor: u64, wall_ms: u64) {
         self.fence = self.fence.max(floor) + 1;
-        (self.holder, self.since) = (Some(life.to_string()), Some(time::rfc3339(wall_ms)));
+        self.holder = Some(life.to_string());
+        self.since = Some(time::rfc3339(wall_ms));
     }
 
     pub fn free(&mut self) {
-        (self.holder, self.since) = (None, None);
+        self.holder = None;
+        self.since = None;
     }
 
     pub fn state(&self) -> Option<Stored> {
@@ -109,41 +116,37 @@ impl Row {
             .as_ref()
             .map(|json| json.get().as_bytes().to_vec());
         let body = json.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
-        let [content_type, coded] = [&self.content_type, &self.content_encoding]
-            .map(|it| it.as_deref().unwrap_or_default());
+
+        let [content_type, encoding] = [&self.content_type, &self.content_encoding]
+            .map(|field| field.as_deref().unwrap_or_default());
         Some(Stored {
-            content_type: coding::join(content_type, coded).ok()?,
+            content_type: coding::join(content_type, encoding).ok()?,
             body: Blob(body.into()),
         })
     }
 
     /// Bytes of the state.
     pub fn size(&self) -> Option<u64> {
-        let of_base64 = || {
-            self.state_b64
-                .as_ref()
-                .map(|text| text.trim_end_matches('=').len() * 3 / 4)
+        let size = match &self.state {
+            Some(json) => json.get().len(),
+            None => self.state_b64.as_ref()?.trim_end_matches('=').len() * 3 / 4,
         };
-        self.state
-            .as_ref()
-            .map(|json| json.get().len())
-            .or_else(of_base64)
-            .map(|size| size as u64)
+        Some(size as u64)
     }
 
     pub fn set_state(&mut self, state: Option<&Stored>) {
-        (
-            self.content_type,
-            self.content_encoding,
-            self.state,
-            self.state_b64,
-        ) = (None, None, None, None);
+        self.content_type = None;
+        self.content_encoding = None;
+        self.state = None;
+        self.state_b64 = None;
+
         let Some(Stored { content_type, body }) = state else {
             return;
         };
-        let (content_type, coded) = coding::split(content_type);
+        let (content_type, encoding) = coding::split(content_type);
         self.content_type = Some(content_type.to_owned());
-        self.content_encoding = Some(coded.to_owned()).filter(|coded| !coded.is_empty());
+        self.content_encoding = Some(encoding.to_owned()).filter(|encoding| !encoding.is_empty());
+
         // The state must come back byte for byte, also from a backup, which has one line for each
         // row.
         let is_exact = |json: &&RawValue| {
@@ -163,6 +166,6 @@ pub struct RefusedState {
     pub id_b64: String,
     pub by: String,
     pub at: String,
-    /// With the fence that the save named.
+    /// The state, with the fence under which it was to be saved.
     pub row: Row,
 }

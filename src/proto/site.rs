@@ -22,7 +22,7 @@ use ringfort_base::id::ClusterId;
 pub const NO_TTL: &str =
     "a linked map takes no ttl, because one site could end a record that the other still writes";
 
-/// Which way changes go, as one site sees it.
+/// The direction in which changes flow, from the point of view of one site.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SiteDirection")]
@@ -56,7 +56,7 @@ impl Direction {
         self != Self::Send
     }
 
-    /// As the other site sees it.
+    /// The same direction from the point of view of the other site.
     #[must_use]
     pub fn reversed(self) -> Self {
         match self {
@@ -112,8 +112,8 @@ pub struct Invite {
 pub struct Dial {
     /// URLs without a path.
     pub addresses: Vec<String>,
-    /// The other cluster's authority in DER. None: the authorities of the system check its
-    /// certificate.
+    /// The other cluster's certificate authority in DER. If it is `None`, the system's authorities
+    /// verify the certificate.
     pub authority: Option<Blob>,
     pub secret: Secret,
 }
@@ -122,7 +122,7 @@ pub struct Dial {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     Calls(Dial),
-    /// With the SHA-256 of the caller's secret.
+    /// This site accepts calls, and keeps the SHA-256 of the caller's secret.
     Answers([u8; 32]),
 }
 
@@ -144,7 +144,7 @@ impl Link {
     }
 }
 
-/// The section of the control state.
+/// The control state's section about the second site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Site {
     pub invite: Option<Invite>,

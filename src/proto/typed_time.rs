@@ -5,26 +5,26 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 use ringfort_base::units;
 
-/// The forms, for messages.
+/// Describes the accepted forms, for error messages.
 pub const FORMS: &str = "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
 /// The forms that [`Period::parse_or_ago`] accepts.
 pub const FORMS_OR_AGO: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
                                 2026-12-20T15:05:00+01:00, or how long ago such as 10m";
 
 const HOUR_MS: u64 = 3_600_000;
-const DATE_LETTERS: usize = "2026-12-20".len();
+const DATE_LEN: usize = "2026-12-20".len();
 
 /// A whole day, a whole hour, or one millisecond. Both ends are included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Period {
     pub first_ms: u64,
     pub last_ms: u64,
-    /// Otherwise it was read as UTC.
+    /// Whether the text had an offset. Without one it was read as UTC.
     pub has_offset: bool,
 }
 
 impl Period {
-    /// None for anything else, and for a time before 1970.
+    /// Returns `None` for text in none of the [`FORMS`], and for a time before 1970.
     pub fn parse(text: &str) -> Option<Self> {
         let text = with_plain_offset(text.trim());
         let pieces = Pieces::parse(text.as_str()).ok()?;
@@ -33,6 +33,7 @@ impl Period {
         if offset.is_none() && pieces.time_zone_annotation().is_some() {
             return None;
         }
+
         let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
         let first_ms = u64::try_from(
             offset
@@ -42,6 +43,7 @@ impl Period {
                 .as_millisecond(),
         )
         .ok()?;
+
         let length_ms = match pieces.time() {
             None => 24 * HOUR_MS,
             Some(_)
@@ -60,7 +62,7 @@ impl Period {
         })
     }
 
-    /// Also takes how long ago, such as `10m`.
+    /// Like [`Self::parse`], but also accepts how long ago, such as `10m`.
     pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
         let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else {
             return Self::parse(text);
@@ -79,7 +81,7 @@ impl Period {
 fn with_plain_offset(text: &str) -> String {
     match text
         .rsplit_once(' ')
-        .filter(|(before, _)| before.len() > DATE_LETTERS)
+        .filter(|(before, _)| before.len() > DATE_LEN)
     {
         None => text.to_owned(),
         Some((before, "UTC" | "GMT" | "Z")) => format!("{before}Z"),

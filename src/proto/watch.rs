@@ -1,4 +1,4 @@
-//! The watch tells clients which keys of a bucket change.
+//! A watch notifies clients of the keys that change in a bucket.
 //!
 //! 1. Each owner keeps a [`feed`] of the keys that became durable on its disk, while somebody polls
 //!    it.

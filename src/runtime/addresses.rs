@@ -19,10 +19,10 @@ pub struct Addresses {
 /// The state of the listeners for the app's pages.
 #[derive(Debug, Clone, Default)]
 pub struct WebListeners {
-    /// The value of `web_port` that was last tried.
+    /// The value of `web_port` at the last attempt to bind.
     pub port: Option<u16>,
     pub bound: Vec<WebListener>,
-    /// Why they are not bound.
+    /// The reason why the listeners could not be bound.
     pub problem: Option<String>,
 }
 
@@ -42,7 +42,7 @@ impl Addresses {
         }
     }
 
-    /// The addresses that any node may hold, and that none announces.
+    /// The IP addresses in `cluster_names`. Any node may hold them, so none announces them.
     pub fn shared(&self) -> Vec<IpAddr> {
         self.configuration
             .now()
@@ -52,7 +52,7 @@ impl Addresses {
             .collect()
     }
 
-    /// Only the first call counts.
+    /// Records the URLs of the bound listeners. Only the first call has an effect.
     pub fn set(&self, urls: Vec<String>) {
         let _already_set = self.listening.set(urls);
     }
@@ -78,10 +78,11 @@ impl Addresses {
             .or_else(|| self.openable(&[first]).pop())
     }
 
+    /// Replaces wildcard hosts with ones that a client can open. Shared addresses sort last.
     fn openable(&self, listening: &[String]) -> Vec<String> {
         let settings = self.configuration.now();
         let shared = self.shared();
-        let mine = interfaces::announced(&shared);
+        let announced = interfaces::announced(&shared);
 
         let mut urls = Vec::from_iter(listening.iter().map(|url| {
             match (Listen::parse(url), &settings.advertised_host) {
@@ -91,11 +92,11 @@ impl Addresses {
                 {
                     format!("https://{}", listen::with_port(host, address.port()))
                 }
-                _ => listen::to_open(url, &mine),
+                _ => listen::to_open(url, &announced),
             }
         }));
         urls.sort_by_key(|url| {
-            Listen::parse(url).is_ok_and(|it| shared.contains(&it.address.ip()))
+            Listen::parse(url).is_ok_and(|listener| shared.contains(&listener.address.ip()))
         });
         urls
     }

@@ -30,7 +30,7 @@ const LOG_SEARCHES_MAX: usize = 4;
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
 /// Requests that run at once. Further ones are queued.
 pub const REQUESTS_MAX: usize = 1024;
-/// Queued requests. Further ones get 503 at once, because their turn would not come in time.
+/// The size of the request queue. Further requests get 503 at once, because they would time out.
 const REQUESTS_WAITING_MAX: usize = 10_000;
 /// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
 /// many clients retry at once, so without the wait a node would do little but refuse.
@@ -66,22 +66,22 @@ fn downloads_max(connections: usize) -> usize {
 
 pub type Permit = OwnedSemaphorePermit;
 
-/// The permits of a running request.
+/// The permits of a running request: one of the node's pool, and one of the caller's share.
 pub struct Slot {
-    _of_all: Permit,
-    _of_share: Option<Permit>,
+    _node_permit: Permit,
+    _share_permit: Option<Permit>,
 }
 
 /// The permits of a long poll, a stream or the transfer of a file.
-pub struct WaitPlace {
-    _of_all: Permit,
-    _of_share: Option<Part>,
+pub struct WaitPermit {
+    _node_permit: Permit,
+    _share_permit: Option<Part>,
 }
 
 pub struct Permits {
     pub connections: ConnectionLimits,
     /// One permit for each connection of a client.
-    pub connection_places: Arc<Semaphore>,
+    pub connection_permits: Arc<Semaphore>,
     pub shares: Shares,
     requests: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
@@ -101,83 +101,86 @@ pub struct Permits {
 
 impl Permits {
     pub fn new(connections: ConnectionLimits) -> Self {
-        let free = |places| Arc::new(Semaphore::new(places));
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+
         let waits = waits_max(connections.all);
         Self {
             shares: Shares::new(connections.all, waits),
-            connection_places: free(connections.all),
-            requests: free(REQUESTS_MAX),
-            waiting: free(REQUESTS_WAITING_MAX),
-            small_bodies: free(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
-            bodies: free(BODY_BYTES_IN_FLIGHT_MAX),
-            lists: free(LISTS_MAX),
-            rows: free(ROWS_ANSWERED_MAX),
-            long_jobs: free(LONG_JOBS_MAX),
-            live: free(LIVE_STREAMS_MAX),
-            events: free(EVENT_STREAMS_MAX),
-            owner_streams: free(OWNER_STREAMS_MAX),
-            log_searches: free(LOG_SEARCHES_MAX),
-            long_polls: free(waits),
-            downloads: free(downloads_max(connections.all)),
-            uploads: free(UPLOADS_MAX),
+            connection_permits: semaphore(connections.all),
+            requests: semaphore(REQUESTS_MAX),
+            waiting: semaphore(REQUESTS_WAITING_MAX),
+            small_bodies: semaphore(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
+            bodies: semaphore(BODY_BYTES_IN_FLIGHT_MAX),
+            lists: semaphore(LISTS_MAX),
+            rows: semaphore(ROWS_ANSWERED_MAX),
+            long_jobs: semaphore(LONG_JOBS_MAX),
+            live: semaphore(LIVE_STREAMS_MAX),
+            events: semaphore(EVENT_STREAMS_MAX),
+            owner_streams: semaphore(OWNER_STREAMS_MAX),
+            log_searches: semaphore(LOG_SEARCHES_MAX),
+            long_polls: semaphore(waits),
+            downloads: semaphore(downloads_max(connections.all)),
+            uploads: semaphore(UPLOADS_MAX),
             connections,
         }
     }
 
-    /// `pauses` counts the pauses of the process. A request that waited through one is refused,
-    /// because its client may have written a newer value through another node.
-    async fn wait_in_line(&self, pauses: impl Fn() -> u64) -> Result<Permit, NodeError> {
-        let _in_line = take(&self.waiting, 1)?;
-        let before = pauses();
-        let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
-        turn.await
-            .ok()
-            .and_then(Result::ok)
-            .filter(|_| pauses() == before)
-            .ok_or(NodeError::Busy)
+    /// Waits in the common queue for a request permit.
+    ///
+    /// `pause_count` returns how often the process has been paused. A request that waited through a
+    /// pause is refused, because its client may have written a newer value through another node.
+    async fn wait_in_queue(&self, pause_count: impl Fn() -> u64) -> Result<Permit, NodeError> {
+        let _queue_permit = take(&self.waiting, 1)?;
+        let pauses_before = pause_count();
+
+        match timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned()).await {
+            Ok(Ok(permit)) if pause_count() == pauses_before => Ok(permit),
+            _ => Err(NodeError::Busy),
+        }
     }
 }
 
-fn take_place(
-    places: &Arc<Semaphore>,
+/// Takes one permit from the caller's share, if it has one, and then one from the node's pool.
+fn take_wait_permit(
+    semaphore: &Arc<Semaphore>,
     caller: &Caller,
     pool: Pool,
-) -> Result<WaitPlace, NodeError> {
-    let of_share = caller
-        .share
-        .as_ref()
-        .map(|share| share.take(pool, 1))
-        .transpose()?;
-    Ok(WaitPlace {
-        _of_all: take(places, 1)?,
-        _of_share: of_share,
+) -> Result<WaitPermit, NodeError> {
+    let share_permit = match &caller.share {
+        Some(share) => Some(share.take(pool, 1)?),
+        None => None,
+    };
+
+    Ok(WaitPermit {
+        _node_permit: take(semaphore, 1)?,
+        _share_permit: share_permit,
     })
 }
 
-fn take(places: &Arc<Semaphore>, many: usize) -> Result<Permit, NodeError> {
-    let many = u32::try_from(many).unwrap_or(u32::MAX);
-    Arc::clone(places)
-        .try_acquire_many_owned(many)
+fn take(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    Arc::clone(semaphore)
+        .try_acquire_many_owned(count)
         .map_err(|_full| NodeError::Busy)
 }
 
 impl Permits {
     /// A permit for one live stream of the console.
     pub fn enter_live(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.streams_of(caller, &self.live), 1)
+        take(self.stream_pool(caller, &self.live), 1)
     }
 
     /// A permit for a long poll or a change stream. It also counts against the caller's share.
-    pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
-        take_place(&self.long_polls, caller, Pool::Waits)
+    pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+        take_wait_permit(&self.long_polls, caller, Pool::Waits)
     }
 
-    pub fn enter_download(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
-        take_place(&self.downloads, caller, Pool::Downloads)
+    pub fn enter_download(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+        take_wait_permit(&self.downloads, caller, Pool::Downloads)
     }
 
-    pub fn enter_upload(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
-        take_place(&self.uploads, caller, Pool::Uploads)
+    pub fn enter_upload(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+        take_wait_permit(&self.uploads, caller, Pool::Uploads)
     }
 
     pub fn waits_now(&self) -> usize {
@@ -198,12 +201,16 @@ impl Permits {
 
     /// A permit for one event stream.
     pub fn enter_events(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.streams_of(caller, &self.events), 1)
+        take(self.stream_pool(caller, &self.events), 1)
     }
 
     /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the
     /// control socket.
-    fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
+    fn stream_pool<'a>(
+        &'a self,
+        caller: &Caller,
+        others: &'a Arc<Semaphore>,
+    ) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local {
             &self.owner_streams
         } else {
@@ -212,7 +219,7 @@ impl Permits {
     }
 
     pub fn connections_now(&self) -> usize {
-        self.connections.all - self.connection_places.available_permits()
+        self.connections.all - self.connection_permits.available_permits()
     }
 
     /// The name, the use and the limit of each pool that clients can fill.
@@ -224,7 +231,7 @@ impl Permits {
                 self.connections_now(),
                 all,
             ),
-            ("Requests at once", self.inside_now(), REQUESTS_MAX),
+            ("Requests at once", self.requests_now(), REQUESTS_MAX),
             (
                 "Waiting requests and streams",
                 self.waits_now(),
@@ -235,20 +242,21 @@ impl Permits {
         ]
     }
 
-    pub fn inside_now(&self) -> usize {
+    pub fn requests_now(&self) -> usize {
         REQUESTS_MAX.saturating_sub(self.requests.available_permits())
     }
 
     /// A slot for one request, or `None` if the request has to wait.
     #[must_use]
     pub fn enter(&self, share: Option<&Share>) -> Option<Slot> {
-        let of_share = share
-            .map(|share| take(&share.at_work, 1))
-            .transpose()
-            .ok()?;
+        let share_permit = match share {
+            Some(share) => Some(take(&share.running, 1).ok()?),
+            None => None,
+        };
+
         Some(Slot {
-            _of_all: take(&self.requests, 1).ok()?,
-            _of_share: of_share,
+            _node_permit: take(&self.requests, 1).ok()?,
+            _share_permit: share_permit,
         })
     }
 
@@ -258,27 +266,30 @@ impl Permits {
         self: Arc<Self>,
         share: Option<Arc<Share>>,
     ) -> Result<Slot, NodeError> {
-        let pauses = pulse::standstills();
-        let mut of_share = None;
+        let pauses_before = pulse::standstills();
+
+        let mut share_permit = None;
         if let Some(share) = share {
-            let within = if share.is_of_device() {
+            let wait_max = if share.is_of_device() {
                 DEVICE_WAIT_MAX
             } else {
                 REQUEST_WAIT_MAX
             };
-            let turn = timeout(within, Arc::clone(&share.at_work).acquire_owned()).await;
-            of_share = Some(
-                turn.ok()
-                    .and_then(Result::ok)
-                    .ok_or_else(|| share.refuse_turn())?,
-            );
+            let acquired = timeout(wait_max, Arc::clone(&share.running).acquire_owned()).await;
+            let Ok(Ok(permit)) = acquired else {
+                return Err(share.refuse_queued_request());
+            };
+            share_permit = Some(permit);
         }
-        if pulse::standstills() != pauses {
+
+        // A pause during the wait for the share counts too. See `wait_in_queue`.
+        if pulse::standstills() != pauses_before {
             return Err(NodeError::Busy);
         }
+
         Ok(Slot {
-            _of_all: self.wait_in_line(pulse::standstills).await?,
-            _of_share: of_share,
+            _node_permit: self.wait_in_queue(pulse::standstills).await?,
+            _share_permit: share_permit,
         })
     }
 
@@ -289,26 +300,28 @@ impl Permits {
 
     /// Reserves `more` bytes for a request body that already has `before` bytes in memory.
     pub fn reserve_body(&self, before: usize, more: usize) -> Result<Permit, NodeError> {
-        take(
-            if before + more <= SMALL_BYTES {
-                &self.small_bodies
-            } else {
-                &self.bodies
-            },
-            more,
-        )
+        let pool = if before + more <= SMALL_BYTES {
+            &self.small_bodies
+        } else {
+            &self.bodies
+        };
+        take(pool, more)
     }
 
     /// Waits for a permit to list keys.
-    pub async fn list_turn(&self) -> Result<Permit, NodeError> {
-        let turn = timeout(OPERATION_BUDGET, Arc::clone(&self.lists).acquire_owned());
-        turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
+    pub async fn wait_for_list_permit(&self) -> Result<Permit, NodeError> {
+        match timeout(OPERATION_BUDGET, Arc::clone(&self.lists).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(NodeError::Busy),
+        }
     }
 
     /// Waits for a permit to send rows to another node, for as long as that node waits.
-    pub async fn rows_turn(&self) -> Result<Permit, NodeError> {
-        let turn = timeout(ROWS_BUDGET, Arc::clone(&self.rows).acquire_owned());
-        turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
+    pub async fn wait_for_rows_permit(&self) -> Result<Permit, NodeError> {
+        match timeout(ROWS_BUDGET, Arc::clone(&self.rows).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(NodeError::Busy),
+        }
     }
 
     /// A permit for an export, an import or an examination.
@@ -330,8 +343,8 @@ mod tests {
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
         let permits = Permits::new(super::ConnectionLimits::of(1));
         let pauses = Cell::new(0);
-        let wait = || permits.wait_in_line(|| pauses.get());
-        let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
+        let wait = || permits.wait_in_queue(|| pauses.get());
+        let mut running = take(&permits.requests, REQUESTS_MAX).unwrap();
         let mut first = pin!(wait());
         let mut second = pin!(wait());
         assert!(
@@ -339,7 +352,7 @@ mod tests {
         );
         let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
-        drop((others, at_work.split(1)));
+        drop((others, running.split(1)));
         assert!(
             take(&permits.requests, 1).is_err(),
             "a newcomer does not pass the line"

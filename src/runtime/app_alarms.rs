@@ -1,4 +1,5 @@
-//! Lets the mail of alarms read those of the app, which lies in a layer beside it.
+//! The interface through which alarm mails read the app's alarms. The code for mail and the code
+//! for apps are in separate crates, and both depend on this one.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -6,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::NodeError;
 use ringfort_observe::alarm::Subject;
 
-/// Stored as JSON while a mail about it waits.
+/// An alarm that the app has raised. It is stored as JSON while a mail about it is unsent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
@@ -24,12 +25,12 @@ pub struct IdPage {
 }
 
 pub trait AppAlarms: Send + Sync {
-    /// Whether an app runs whose manifest lacks this alarm.
+    /// Whether an app is running and its manifest does not declare this alarm.
     fn is_unknown(&self, name: &str) -> bool;
 
     fn list(&self) -> Vec<AppAlarm>;
 
-    /// The objects that have this alarm. One without a class has a single empty id.
+    /// Lists the objects that have this alarm. An alarm without a class has a single empty id.
     fn objects<'a>(
         &'a self,
         alarm: &'a AppAlarm,

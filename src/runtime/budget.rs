@@ -17,28 +17,28 @@ pub enum Priority {
     Routine,
 }
 
-/// Each priority works for one part in so many of the time.
+/// Each priority may work for 1/N of the time, where N is its constant here.
 const URGENT_SHARE: u32 = 3;
 const ROUTINE_SHARE: u32 = 50;
-/// The share of so much time may be used at once, so that small jobs never wait.
+/// A priority may use its share of this much time at once, so that small jobs never wait.
 const BURST: Duration = Duration::from_secs(5);
-/// A longer step has met a stalled disk or a suspended machine.
+/// The most that one step is charged. A longer step points to a stalled disk or a suspend.
 const CHARGE_MAX: Duration = Duration::from_secs(1);
 
 /// The times until which each priority has used its share.
 #[derive(Debug)]
-struct Spent {
+struct SpentUntil {
     urgent: Instant,
     routine: Instant,
 }
 
-impl Spent {
-    fn charge(&mut self, priority: Priority, began: Instant, took: Duration) {
+impl SpentUntil {
+    fn charge(&mut self, priority: Priority, started: Instant, elapsed: Duration) {
         let (until, share) = match priority {
             Priority::Urgent => (&mut self.urgent, URGENT_SHARE),
             Priority::Routine => (&mut self.routine, ROUTINE_SHARE),
         };
-        *until = began.max(*until) + took.min(CHARGE_MAX) * share;
+        *until = started.max(*until) + elapsed.min(CHARGE_MAX) * share;
     }
 
     fn wait(&self, priority: Priority, now: Instant) -> Duration {
@@ -51,11 +51,11 @@ impl Spent {
 }
 
 #[derive(Debug)]
-pub struct Budget(Mutex<Spent>);
+pub struct Budget(Mutex<SpentUntil>);
 
 impl Default for Budget {
     fn default() -> Self {
-        Self(Mutex::new(Spent {
+        Self(Mutex::new(SpentUntil {
             urgent: time::mono(),
             routine: time::mono(),
         }))
@@ -85,11 +85,11 @@ impl Budget {
         step: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let timed = worker::block(name, move || {
-            let began = time::mono();
-            Ok((step(), began, began.elapsed()))
+            let started = time::mono();
+            Ok((step(), started, started.elapsed()))
         });
-        let (result, began, took) = timed.await?;
-        self.0.lock().charge(priority, began, took);
+        let (result, started, elapsed) = timed.await?;
+        self.0.lock().charge(priority, started, elapsed);
         result
     }
 }
@@ -104,19 +104,19 @@ mod tests {
             (Priority::Urgent, Priority::Routine, 295),
             (Priority::Routine, Priority::Urgent, 4995),
         ] {
-            let began = time::mono();
-            let mut spent = Spent {
-                urgent: began,
-                routine: began,
+            let started = time::mono();
+            let mut spent = SpentUntil {
+                urgent: started,
+                routine: started,
             };
-            let mut now = began;
+            let mut now = started;
             for _ in 0..1000 {
                 spent.charge(priority, now, Duration::from_millis(100));
                 now += Duration::from_millis(100);
                 now += spent.wait(priority, now);
             }
 
-            assert_eq!((now - began).as_secs(), seconds);
+            assert_eq!((now - started).as_secs(), seconds);
             assert_eq!(spent.wait(other, now).is_zero(), other == Priority::Urgent);
         }
     }

@@ -11,6 +11,7 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     // A new file there is compiled into the binary.
     println!("cargo:rerun-if-changed=../../installer/keys");
+
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
     let is_static = features.split(',').any(|feature| feature == "crt-static")
@@ -19,6 +20,7 @@ fn main() {
         "cargo:rustc-env=RINGFORT_LINKED={}",
         if is_static { "static" } else { "dynamic" }
     );
+
     println!("cargo:rustc-env=RINGFORT_COMMIT={}", commit());
     println!(
         "cargo:rustc-env=RINGFORT_TARGET={}",
@@ -31,21 +33,22 @@ fn commit() -> String {
     if let Ok(commit) = env::var("RINGFORT_COMMIT") {
         return commit;
     }
+
     // Otherwise each commit would rebuild this crate and all above it.
     if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return "debug".to_owned();
     }
+
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo:rerun-if-changed={log}");
     }
     git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned())
 }
 
-fn git(words: &[&str]) -> Option<String> {
-    let output = Command::new("git")
-        .args(words)
-        .output()
-        .ok()
-        .filter(|output| output.status.success())?;
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

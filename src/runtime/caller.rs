@@ -19,10 +19,10 @@ use ringfort_proto::control::{SessionKey, State};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
-/// Begins the name of an app as a caller. No token's name has a colon.
+/// The prefix of an app's name as a caller. It is unambiguous, because no token's name has a colon.
 pub const APP_PREFIX: &str = "app:";
 
-/// Cheap to create and to clone, because every request has one.
+/// The sender of a request. It must be cheap to create and to clone, because every request has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     /// Appears in logs and the audit. Together with `via`, it scopes idempotency keys.
@@ -74,26 +74,28 @@ impl Caller {
 
     /// The token or session; `None` for the local owner and for anonymous callers.
     pub fn credential(&self) -> Option<Credential> {
-        let session = || {
-            self.session
-                .map(|key| Credential::Session(key, Arc::clone(&self.scopes)))
-        };
-        self.token
-            .map(Credential::Token)
-            .or_else(|| self.device.clone().map(Credential::Device))
-            .or_else(session)
+        if let Some(token) = self.token {
+            return Some(Credential::Token(token));
+        }
+        if let Some(device) = &self.device {
+            return Some(Credential::Device(Arc::clone(device)));
+        }
+        self.session
+            .map(|key| Credential::Session(key, Arc::clone(&self.scopes)))
     }
 
-    /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in
+    /// This caller as the issuer of an invite or a link. Fails if it is no longer an admin in
     /// `state`.
     pub fn as_maker(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
         let valid = self
             .credential()
             .is_none_or(|credential| credential.is_valid(state, now_ms));
-        IssuingAdmin::current(state, self.via, &self.name, now_ms)
-            .filter(|_| valid)
-            .ok_or_else(access_revoked_error)
+
+        match IssuingAdmin::current(state, self.via, &self.name, now_ms) {
+            Some(admin) if valid => Ok(admin),
+            _ => Err(access_revoked_error()),
+        }
     }
 
     pub fn may(&self, need: Need) -> bool {
@@ -105,11 +107,13 @@ impl Caller {
         if self.may(need) {
             return Ok(());
         }
+
         let has = if self.scopes.is_empty() {
             "none".to_owned()
         } else {
             scope::in_words(&self.scopes)
         };
+
         Err(NodeError::Forbidden(match (need.scopes(), self.via) {
             ([], _) if need == Need::Site => {
                 "only the second site may, with the secret of its link".to_owned()
@@ -135,15 +139,15 @@ impl Caller {
         self.name.starts_with(APP_PREFIX)
     }
 
-    /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens
-    /// new ones.
+    /// Identifies this caller's token in stored keys, by a hash of its name. The token's id is
+    /// unsuitable, because a restore assigns new ids.
     pub fn token_identity(&self) -> Option<u64> {
         self.token
             .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
-    /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has
-    /// called it.
+    /// The bytes that keep the idempotency keys of different callers apart. In a request of the
+    /// app, they also identify whoever has called the app.
     pub fn idempotency_scope(&self) -> Vec<u8> {
         let device = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
@@ -154,12 +158,14 @@ impl Caller {
             }
             (None, _) => String::new(),
         };
+
+        let token = match self.outer_token {
+            Some(id) => format!("#{id}"),
+            None => String::new(),
+        };
+
         // The discriminant of `via` is safe to store: the audit log's hash chain already requires
         // it to be stable.
-        let token = self
-            .outer_token
-            .map(|id| format!("#{id}"))
-            .unwrap_or_default();
         [
             &[self.via as u8],
             self.name.as_bytes(),
@@ -226,10 +232,11 @@ impl Caller {
                 "an app reaches only the buckets and documents in its app.toml; {why}"
             ));
         }
-        let limits = self.device.as_ref().map_or_else(
-            || format!("this token reaches only {}", rights::in_words(&self.only)),
-            |device| device.in_words(),
-        );
+
+        let limits = match &self.device {
+            Some(device) => device.in_words(),
+            None => format!("this token reaches only {}", rights::in_words(&self.only)),
+        };
         NodeError::Forbidden(format!("{limits}; {why}"))
     }
 

@@ -18,26 +18,27 @@ use ringfort_store::identity::{IdentityError, replacement, server};
 /// a manual process.
 const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Issued by the cluster's authority.
+/// The origin of a certificate that the cluster's authority has issued.
 pub const OWN: &str = "own";
 
-/// Given by the customer.
+/// The origin of a customer's certificate in the file `tls_cert`.
 pub const FILE: &str = "file";
 
+/// The origin of a certificate that the customer has uploaded.
 pub const UPLOADED: &str = "uploaded";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Certificate")]
 pub struct CertificateView {
-    /// `own`, issued by the cluster's authority; or the customer's, as `file` or `uploaded`.
+    /// `own` if the cluster's authority has issued it. A customer's own is `file` or `uploaded`.
     #[schemars(transform = schema::one_of(&["own", "file", "uploaded"]))]
     pub origin: String,
     /// The names and addresses that it is issued for.
     pub names: Vec<String>,
     pub issuer: String,
-    /// Milliseconds since 1970.
+    /// The start of its validity, in milliseconds since 1970.
     pub not_before_ms: u64,
-    /// Milliseconds since 1970.
+    /// The end of its validity, in milliseconds since 1970.
     pub not_after_ms: u64,
     /// SHA-256 of the certificate.
     pub fingerprint: String,
@@ -61,6 +62,7 @@ impl CertificateView {
         if self.is_own() || left >= CERTIFICATE_WARN {
             return None;
         }
+
         let (which, to_do) = match self.origin.as_str() {
             UPLOADED => (
                 "uploaded certificate",
@@ -72,14 +74,13 @@ impl CertificateView {
             ),
         };
         let until = time::rfc3339(self.not_after_ms);
-        Some(if left.is_zero() {
-            (
-                format!("The {which} ended at {until}, and devices that check it do not connect"),
-                to_do,
-            )
+
+        let cause = if left.is_zero() {
+            format!("The {which} ended at {until}, and devices that check it do not connect")
         } else {
-            (format!("The {which} is valid until {until} only"), to_do)
-        })
+            format!("The {which} is valid until {until} only")
+        };
+        Some((cause, to_do))
     }
 }
 
@@ -124,6 +125,7 @@ impl Authority {
                 reason: error.to_string(),
             }
         })?;
+
         Ok(Self {
             fingerprint: fingerprint(&der),
             sha256: Sha256::digest(&der).into(),
@@ -138,6 +140,7 @@ pub fn fingerprint(der: &[u8]) -> String {
     in_groups(&Sha256::digest(der))
 }
 
+/// Formats a SHA-256 hash as `sha256:` and groups of four hex digits.
 pub fn in_groups(sha256: &[u8]) -> String {
     let hex = codec::hex(sha256);
     let groups: Vec<String> = hex

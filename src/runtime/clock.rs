@@ -10,7 +10,7 @@ use ringfort_base::tick;
 use ringfort_base::time;
 
 use crate::cluster::Cluster;
-use crate::cluster::questions::ASK_WITHIN;
+use crate::cluster::questions::DIAGNOSIS_TIMEOUT;
 use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::{drill, procfs, worker};
@@ -22,22 +22,22 @@ use ringfort_store as store;
 const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// How often the clock state is saved. After a kill, the time since the last save counts as time
 /// that the machine was off.
-const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
+const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const ADOPT_RETRY: Duration = Duration::from_secs(5);
 
-const KEEPING: &str = "keeping what is known of the clock";
+const SAVE_TASK: &str = "keeping what is known of the clock";
 
 pub struct WallClock {
     dir: PathBuf,
     /// Identifies the machine's current boot.
     boot: u64,
-    known: Mutex<Clock>,
+    state: Mutex<Clock>,
 }
 
 impl WallClock {
-    /// Loads the saved state from `dir`. Without one, it judges the clock by the node's last start,
-    /// which is `None` at the first start.
+    /// Loads the saved state from `dir`. If there is none, it checks the clock against the node's
+    /// last start, which is `None` at the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot_id();
         let boot = if name.is_empty() {
@@ -45,26 +45,29 @@ impl WallClock {
         } else {
             checksum::sha256_u64(&[name.as_bytes()])
         };
+
         let now = read(boot);
-        let known = match (store::clock::read(dir)?, last_start_ms) {
+        let state = match (store::clock::read(dir)?, last_start_ms) {
             (Some(clock), _) => clock,
             (None, Some(last_start_ms)) => Clock::after(last_start_ms, now),
             (None, None) => Clock::begin(now),
         };
+
         Ok(Self {
             dir: dir.to_owned(),
             boot,
-            known: Mutex::new(known),
+            state: Mutex::new(state),
         })
     }
 
     /// Reads the clocks, and returns the updated state.
-    fn look(&self) -> Clock {
-        let mut known = self.known.lock();
-        // Read under the lock, so that readings are applied in order.
-        let jumped_ms = known.look(read(self.boot));
-        let clock = *known;
-        drop(known);
+    fn refresh(&self) -> Clock {
+        let mut state = self.state.lock();
+        // The clocks are read under the lock, so that readings are applied in order.
+        let jumped_ms = state.record_reading(read(self.boot));
+        let clock = *state;
+        drop(state);
+
         if let Some(jumped_ms) = jumped_ms {
             tracing::warn!(
                 seconds = jumped_ms / 1000,
@@ -76,12 +79,12 @@ impl WallClock {
 
     /// The time that decides whether something is old enough to remove.
     pub fn time_to_remove(&self) -> Time {
-        self.look().time()
+        self.refresh().time()
     }
 
     /// See [`Clock::trusted_ms`].
     pub fn trusted_ms(&self) -> Option<u64> {
-        self.look().trusted_ms()
+        self.refresh().trusted_ms()
     }
 
     /// On a node that has joined, takes the earliest time that another member trusts. Until then
@@ -90,47 +93,53 @@ impl WallClock {
         while self.trusted_ms().is_none() {
             tick::next(ADOPT_RETRY).await;
             let (times, _) = cluster
-                .ask_all(Question::TrustedTime, ASK_WITHIN, async { None::<u64> })
+                .ask_all(Question::TrustedTime, DIAGNOSIS_TIMEOUT, async {
+                    None::<u64>
+                })
                 .await;
             if let Some(trusted_ms) = times.into_iter().flatten().min() {
-                self.known.lock().adopt(trusted_ms);
+                self.state.lock().adopt(trusted_ms);
             }
         }
     }
 
     /// The size of a recent jump of this machine's clock.
     pub fn jumped_ms(&self) -> Option<i64> {
-        self.look().jumped_ms()
+        self.refresh().jumped_ms()
     }
 
     /// Checks the clock and saves its state until the node stops.
     pub async fn run(self: Arc<Self>, stopping: Stopping) {
-        let mut kept = None;
+        let mut saved_at = None;
         let mut was_trusted = false;
-        loop {
-            let is_due = kept
-                .is_none_or(|at| time::mono().saturating_duration_since(at) >= CLOCK_KEPT_EVERY);
-            let stops = stopping.has_begun();
-            let clock = self.look();
-            let is_trusted = clock.trusted_ms().is_some();
 
-            if std::mem::replace(&mut was_trusted, is_trusted) != is_trusted || is_due || stops {
+        loop {
+            let is_due = saved_at
+                .is_none_or(|at| time::mono().saturating_duration_since(at) >= SAVE_INTERVAL);
+            let is_stopping = stopping.has_begun();
+            let clock = self.refresh();
+            let is_trusted = clock.trusted_ms().is_some();
+            let trust_changed = is_trusted != was_trusted;
+            was_trusted = is_trusted;
+
+            if trust_changed || is_due || is_stopping {
                 let this = Arc::clone(&self);
-                let written = worker::block(KEEPING, move || {
-                    let kept = store::clock::write(&this.dir, &clock);
-                    kept.map_err(|source| NodeError::Io {
-                        doing: KEEPING,
+                let written = worker::block(SAVE_TASK, move || {
+                    store::clock::write(&this.dir, &clock).map_err(|source| NodeError::Io {
+                        doing: SAVE_TASK,
                         source,
                     })
                 });
                 if let Err(error) = written.await {
                     tracing::warn!(%error, "after the next start expired values are removed later");
                 }
-                kept = Some(time::mono());
+                saved_at = Some(time::mono());
             }
-            if stops {
+
+            if is_stopping {
                 return;
             }
+
             tokio::select! {
                 () = stopping.begun() => {}
                 () = tick::next(CLOCK_TICK) => {}

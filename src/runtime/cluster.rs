@@ -38,9 +38,9 @@ pub mod questions;
 pub mod status;
 pub mod view;
 
-/// How long a node that did not answer is asked last. It is short, because the node may return at
-/// any moment.
-const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
+/// How long a node that did not respond is tried last. This is short, because the node may return
+/// at any moment.
+const SILENT_PERIOD: Duration = Duration::from_secs(1);
 
 /// This node's identity.
 #[derive(Debug, Clone)]
@@ -55,7 +55,7 @@ pub struct Who {
 pub trait LogClock: Send + Sync {
     fn stamp(&self) -> u64;
     /// Lines logged after this call sort after `stamp`.
-    fn hear(&self, stamp: u64);
+    fn observe(&self, stamp: u64);
 }
 
 /// This node's state in the cluster. The drivers in the `cluster` crate keep its fields up to date.
@@ -69,12 +69,12 @@ pub struct Cluster {
     /// This node's durable record of its part in the ring.
     pub marks: MarksFile,
     /// Held while the marks are written. Without it, each waiting writer would occupy a thread.
-    marks_turn: tokio::sync::Mutex<()>,
+    marks_write_lock: tokio::sync::Mutex<()>,
     /// How far the journals of this node and of the others were durable.
     pub memory: MemoryFile,
     is_whole: AtomicBool,
-    /// See [`Self::has_met`].
-    met: AtomicBool,
+    /// See [`Self::has_seen_majority`].
+    seen_majority: AtomicBool,
     report: Mutex<OwnReport>,
     /// The bits of [`fitness::Impairment`].
     impairments: AtomicU8,
@@ -85,7 +85,9 @@ pub struct Cluster {
     stamp_clock: clocks::StampClock,
     forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
     next_job: AtomicU64,
+    /// The nodes that did not respond to a request, and until when each is tried last.
     silent: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Set once the control state has caught up after the start. See [`Self::is_serving`].
     caught_up: AtomicBool,
 }
 
@@ -121,10 +123,10 @@ impl Cluster {
             log_clock: OnceLock::new(),
             hints,
             marks,
-            marks_turn: tokio::sync::Mutex::default(),
+            marks_write_lock: tokio::sync::Mutex::default(),
             memory,
             is_whole: AtomicBool::new(false),
-            met: AtomicBool::new(false),
+            seen_majority: AtomicBool::new(false),
             report: Mutex::default(),
             impairments: AtomicU8::new(0),
             peer_status,
@@ -137,12 +139,12 @@ impl Cluster {
         })
     }
 
-    /// Sets the transport to other nodes. Only the first call counts.
-    pub fn joins_by(&self, wire: Arc<dyn Wire>) {
-        let _already_there = self.wire.set(wire);
+    /// Sets the transport to other nodes. Only the first call has an effect.
+    pub fn set_wire(&self, wire: Arc<dyn Wire>) {
+        let _already_set = self.wire.set(wire);
     }
 
-    /// Whether this node may answer for the partitions that it owns. It must hold all that it has
+    /// Whether this node may serve the partitions that it owns. It must hold all that it has
     /// acknowledged, and its view must have reached the layout that it last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
@@ -162,27 +164,27 @@ impl Cluster {
         serving
     }
 
-    /// Sorts owners into the order in which to ask them: this node first, recently silent ones
-    /// last.
+    /// Sorts owners into the order in which to try them: this node first, and those that recently
+    /// did not respond last.
     pub fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
         let me = self.who.node;
         let now = time::mono();
         let silent = self.silent.lock();
+
         owners.sort_by_key(|node| {
-            (
-                *node != me,
-                silent.get(node).is_some_and(|until| *until > now),
-            )
+            let is_remote = *node != me;
+            let is_silent = silent.get(node).is_some_and(|until| *until > now);
+            (is_remote, is_silent)
         });
         owners
     }
 
-    /// Notes that a message arrived from a node.
-    pub fn heard(&self, from: NodeId) {
+    /// Records that a message arrived from a node, so that it is no longer tried last.
+    pub fn mark_responsive(&self, from: NodeId) {
         self.silent.lock().remove(&from);
     }
 
-    /// Whether a recent request to the node got no answer.
+    /// Whether a recent request to the node got no response.
     pub fn is_silent(&self, node: NodeId) -> bool {
         self.silent
             .lock()
@@ -190,15 +192,15 @@ impl Cluster {
             .is_some_and(|until| *until > time::mono())
     }
 
-    fn was_silent(&self, node: NodeId) {
+    fn mark_silent(&self, node: NodeId) {
         self.silent
             .lock()
-            .insert(node, time::mono() + SILENCE_REMEMBERED);
+            .insert(node, time::mono() + SILENT_PERIOD);
     }
 
     /// Encodes a request about a partition. `floor` is the purge floor from before its objects were
     /// read.
-    pub fn question_at(
+    pub fn encode_request(
         &self,
         view: &View,
         partition: PartitionId,
@@ -220,7 +222,8 @@ impl Cluster {
         .encode()
     }
 
-    pub fn ask(
+    /// Sends an encoded request to a peer, and decodes its response.
+    pub fn send_request(
         self: &Arc<Self>,
         to: NodeId,
         lane: Lane,
@@ -235,25 +238,28 @@ impl Cluster {
         let view = self.control.view();
         let marked = HistoryMark::of(&view.state.sections.history, view.needed)
             .map(|mark| mark.before(body.as_ref()));
-        let answer = wire.ask(to, lane, marked.as_deref().unwrap_or(body.as_ref()), within);
+        let pending =
+            wire.send_request(to, lane, marked.as_deref().unwrap_or(body.as_ref()), within);
 
         let this = Arc::clone(self);
         Box::pin(async move {
-            match answer.await {
+            match pending.await {
                 Ok(bytes) => {
-                    this.heard(to);
-                    // An answer that does not decode is from another release, or is empty.
-                    let answer =
+                    this.mark_responsive(to);
+
+                    // A response that does not decode is from another release, or is empty.
+                    let response =
                         ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
-                    this.hear_stamp(answer.stamp);
-                    // This must happen before the answer counts towards a quorum.
-                    if let Some(durable_positions) = answer.durable_positions {
+                    this.observe_stamp(response.stamp);
+
+                    // This must happen before the response counts towards a quorum.
+                    if let Some(durable_positions) = response.durable_positions {
                         this.note_durable_positions(to, durable_positions);
                     }
-                    Ok(answer)
+                    Ok(response)
                 }
                 Err(why) => {
-                    this.was_silent(to);
+                    this.mark_silent(to);
                     Err(why)
                 }
             }
@@ -276,24 +282,19 @@ impl Cluster {
         }
     }
 
-    /// Sends a request that concerns no partition. `None` if no answer comes.
+    /// Sends a request that concerns no partition. Returns `None` if no response arrives.
     pub async fn request(
         self: &Arc<Self>,
         to: NodeId,
         request: Request,
         within: Duration,
     ) -> Option<Response> {
-        Some(
-            self.ask(
-                to,
-                Lane::Requests,
-                self.frame(request, within).encode(),
-                within,
-            )
+        let body = self.frame(request, within).encode();
+        let frame = self
+            .send_request(to, Lane::Requests, body, within)
             .await
-            .ok()?
-            .response,
-        )
+            .ok()?;
+        Some(frame.response)
     }
 
     /// Whether a node is this one, or gossip reports it as up or suspect.
@@ -306,9 +307,10 @@ impl Cluster {
                 .is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
     }
 
-    pub fn say(&self, to: NodeId, word: &Notice) {
+    /// Sends a one-way message, which may be lost.
+    pub fn send_notice(&self, to: NodeId, notice: &Notice) {
         if let Some(wire) = self.wire.get() {
-            wire.say(to, word.encode());
+            wire.send_notice(to, notice.encode());
         }
     }
 
@@ -326,29 +328,33 @@ impl Cluster {
 
     /// Whether anything arrived from a node recently, on any connection. A node that receives
     /// nothing sends little gossip, but its connections still ping.
-    pub fn hears(&self, from: NodeId) -> bool {
-        let ago = self.wire.get().and_then(|wire| wire.heard_ago(from));
+    pub fn has_recent_traffic(&self, from: NodeId) -> bool {
+        let ago = self
+            .wire
+            .get()
+            .and_then(|wire| wire.time_since_received(from));
         ago.is_some_and(|ago| ago < HEARD_LATELY)
     }
 
     /// Bytes queued for all other nodes.
-    pub fn waiting_for_others(&self) -> usize {
+    pub fn queued_peer_bytes(&self) -> usize {
         self.wire.get().map_or(0, |wire| wire.waiting_bytes())
     }
 
     /// Adds an address at which a member was found.
-    pub fn call_at(&self, node: NodeId, address: String) {
+    pub fn add_address(&self, node: NodeId, address: String) {
         if let Some(wire) = self.wire.get() {
-            wire.find(node, address);
+            wire.add_address(node, address);
         }
     }
 
     /// Registers a forwarded write under a new job id, with which the owner reports the result.
     pub fn begin_forward(self: &Arc<Self>) -> Forwarding {
         let job = self.next_job.fetch_add(1, Ordering::Relaxed);
-        // One slot for each owner that may be asked. A moving partition has two lists of owners.
-        let (ends, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
-        self.forwards.lock().insert(job, ends);
+        // Each owner that may be tried needs a slot. A moving partition has two lists of owners.
+        let (sender, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
+        self.forwards.lock().insert(job, sender);
+
         Forwarding {
             cluster: Arc::clone(self),
             job,
@@ -360,8 +366,8 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// Whether a peer runs a release that cannot follow the control state, and so judges by old
-    /// tokens and buckets.
+    /// Whether a peer runs a release that cannot follow the control state, and so checks requests
+    /// against outdated tokens and buckets.
     pub fn is_unsupported(&self, node: NodeId) -> bool {
         self.peer_status.borrow().get(&node).is_some_and(|peer| {
             peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported
@@ -370,16 +376,16 @@ impl Cluster {
 
     /// Records a hint: an owner missed a write, and gets the key when it returns.
     pub fn missed(&self, node: NodeId, key: &IndexKey) {
-        // The task of `Handoff` saves it.
+        // The background task of `Handoff` saves the hint to disk.
         self.hints.miss(node, key);
     }
 
     /// Records how far another node reports its journals to be durable, and notifies it if it
     /// reported more before.
-    pub fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
-        if let Some(refuted) = self.memory.hear(from, said) {
+    pub fn note_durable_positions(&self, from: NodeId, reported: DurablePositions) {
+        if let Some(refuted) = self.memory.record_report(from, reported) {
             tracing::warn!(%from, "this node speaks of less than it had before; it is told");
-            self.say(from, &Notice::YouHad(refuted));
+            self.send_notice(from, &Notice::YouHad(refuted));
         }
     }
 
@@ -389,9 +395,9 @@ impl Cluster {
     }
 
     /// Advances the log clock past the stamp of an incoming message.
-    pub fn hear_stamp(&self, stamp: u64) {
+    pub fn observe_stamp(&self, stamp: u64) {
         if let Some(clock) = self.log_clock.get() {
-            clock.hear(stamp);
+            clock.observe(stamp);
         }
     }
 
@@ -401,7 +407,7 @@ impl Cluster {
         state.member(self.who.node).and_then(drain_of)
     }
 
-    /// Whether devices are asked to use other nodes, because this one is drained or stopping.
+    /// Whether clients should use other nodes, because this one is drained or stopping.
     pub fn sends_away(&self) -> bool {
         self.stopping.has_begun() || self.diverted().is_some()
     }
@@ -412,7 +418,7 @@ impl Cluster {
         change: impl FnOnce(&mut Marks) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = Arc::clone(self);
-        let _turn = self.marks_turn.lock().await;
+        let _write_guard = self.marks_write_lock.lock().await;
         worker::block("noting the part in the ring", move || {
             this.marks.change(change).map_err(|error| NodeError::Io {
                 doing: "noting this node's part in the ring",
@@ -437,7 +443,7 @@ impl Cluster {
     }
 
     /// Sets the clock whose stamps messages carry.
-    pub fn stamp_with(&self, clock: Arc<dyn LogClock>) {
+    pub fn set_log_clock(&self, clock: Arc<dyn LogClock>) {
         let _already_set = self.log_clock.set(clock);
     }
 

@@ -8,7 +8,7 @@ use ringfort_config::Config;
 const OPEN_FILES_RESERVE: usize = 512;
 /// The most memory that an idle connection takes, including TLS and its socket in the kernel.
 const CONNECTION_BYTES: u64 = 40 * 1024;
-/// Connections may take this fraction of the memory (one in N).
+/// Connections may take the machine's memory divided by this number.
 const MEMORY_SHARE: u64 = 3;
 /// The minimum even on a small machine, because earlier releases accepted this many.
 const BY_MEMORY_MIN: usize = 10_000;
@@ -28,9 +28,10 @@ impl ConnectionLimits {
             tracing::warn!(%error, "the limit of open files cannot be raised");
             open_files::limit()
         });
+
         let number = |key| config?.named(key)?.parse().ok();
         let configured = number("connections_max");
-        let all = most(configured, cgroup::memory_total(), files);
+        let all = connections_max(configured, cgroup::memory_total(), files);
         if all < configured.unwrap_or(BY_MEMORY_MIN) {
             tracing::warn!(
                 open_files = files,
@@ -38,6 +39,7 @@ impl ConnectionLimits {
                 "fewer connections are served, because this process may not open more files; raise LimitNOFILE"
             );
         }
+
         Self {
             all,
             per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS),
@@ -52,7 +54,7 @@ impl ConnectionLimits {
     }
 }
 
-fn most(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
+fn connections_max(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
     let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES)
         .unwrap_or(CONNECTIONS_MAX);
     // A small file limit is split evenly between connections and the rest.
@@ -64,7 +66,7 @@ fn most(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::most;
+    use super::connections_max;
 
     #[test]
     fn the_limit_follows_memory_and_files_unless_it_is_set() {
@@ -72,14 +74,14 @@ mod tests {
         let files = 1 << 20;
         assert_eq!(
             [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)]
-                .map(|memory| most(None, memory, files)),
+                .map(|memory| connections_max(None, memory, files)),
             [10_000, 10_000, 34_952, 279_620]
         );
         assert_eq!(
             [
-                most(Some(250_000), Some(gib), files),
-                most(Some(250_000), None, 20_000),
-                most(None, None, 600)
+                connections_max(Some(250_000), Some(gib), files),
+                connections_max(Some(250_000), None, 20_000),
+                connections_max(None, None, 600)
             ],
             [250_000, 19_488, 300]
         );

@@ -36,11 +36,12 @@ pub struct Control {
     pub departure_reason: OnceLock<String>,
     view: RwLock<Arc<View>>,
     /// Publishes the log index of `view` whenever it changes.
-    moved: watch::Sender<u64>,
+    index_changes: watch::Sender<u64>,
     catch_ups: CatchUps,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started: Instant,
-    /// Until when the last contact with the control group is recent enough. See [`Self::age`].
+    /// The boot time until which the last contact with the control group counts as recent. See
+    /// [`Self::age`].
     contact_until_ms: AtomicU64,
 }
 
@@ -56,7 +57,7 @@ impl Control {
             group,
             departure_reason,
             view,
-            moved: watch::Sender::new(index),
+            index_changes: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
             peer_status,
             started: time::mono(),
@@ -82,8 +83,8 @@ impl Control {
         // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {
             *view = Arc::clone(&next);
-            self.moved
-                .send_if_modified(|moved| std::mem::replace(moved, index) != index);
+            self.index_changes
+                .send_if_modified(|published| std::mem::replace(published, index) != index);
         }
         next
     }
@@ -110,7 +111,7 @@ impl Control {
                 tracing::debug!(%error, "catching up with the leader failed; using the local control state");
             }
         };
-        // Boxed, or the future of every request would include its size.
+        // The future is boxed, because otherwise its size would add to that of every request.
         Box::pin(self.catch_ups.after_now(catch_up)).await;
     }
 
@@ -125,7 +126,7 @@ impl Control {
 
     /// Subscribes to the log index of this node's view.
     pub fn watch_index(&self) -> watch::Receiver<u64> {
-        self.moved.subscribe()
+        self.index_changes.subscribe()
     }
 
     /// Waits until this node's view reaches `index`. Returns false at the deadline.
@@ -133,11 +134,12 @@ impl Control {
         if self.view().index >= index {
             return true;
         }
-        let mut moved = self.watch_index();
+
+        let mut index_changes = self.watch_index();
         let left = until.remaining();
-        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index))
+        tokio::time::timeout(left, index_changes.wait_for(|current| *current >= index))
             .await
-            .is_ok_and(|moved| moved.is_ok())
+            .is_ok_and(|result| result.is_ok())
     }
 
     /// Looks up a bucket in this node's copy of the control state.
@@ -209,7 +211,8 @@ impl Control {
             return Ok(());
         }
 
-        // Checked here too, because an older release cannot even decode the command.
+        // The level is checked before the proposal too, because an older release cannot even decode
+        // the command.
         self.group.catch_up().await?;
         self.state()
             .check_raise(&format)
@@ -253,15 +256,16 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let order = command.with_audit(caller.by(), audit_text, record);
-        Ok(self.group.propose(order).await?)
+        let audited = command.with_audit(caller.by(), audit_text, record);
+        Ok(self.group.propose(audited).await?)
     }
 
     /// Checks that the caller of an open request has not lost access since the request began.
     pub fn recheck_access(&self, caller: &Caller) -> Result<(), NodeError> {
-        caller
-            .credential()
-            .map_or(Ok(()), |credential| self.check_credential(&credential))
+        match caller.credential() {
+            Some(credential) => self.check_credential(&credential),
+            None => Ok(()),
+        }
     }
 
     /// [`Self::recheck_access`] for a credential alone.
@@ -286,12 +290,12 @@ impl Control {
 
     /// Returns when a change of the control state leaves the caller without access.
     pub async fn wait_for_access_loss(&self, caller: &Caller) -> NodeError {
-        let mut moved = self.watch_index();
+        let mut index_changes = self.watch_index();
         loop {
             if let Err(error) = self.recheck_access(caller) {
                 return error;
             }
-            if moved.changed().await.is_err() {
+            if index_changes.changed().await.is_err() {
                 return NodeError::Stopping;
             }
         }
@@ -301,31 +305,32 @@ impl Control {
     /// same name.
     pub fn node_named(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
-        let by_number = id_or_name
-            .parse()
-            .ok()
-            .map(NodeId)
-            .filter(|node| state.members.contains_key(node));
-        let by_name = || {
-            state.members.keys().find(|id| {
-                state
-                    .member(**id)
-                    .is_some_and(|member| member.name == id_or_name)
-            })
-        };
-        let removed = || {
-            state
-                .members
-                .iter()
-                .rfind(|(_, member)| member.name == id_or_name)
-                .map(|(id, _)| id)
-        };
+        if let Ok(number) = id_or_name.parse()
+            && state.members.contains_key(&NodeId(number))
+        {
+            return Ok(NodeId(number));
+        }
 
-        let found = by_number.or_else(|| by_name().or_else(removed).copied());
-        found.ok_or_else(|| NodeError::NotFound {
-            what: "machine",
-            name: id_or_name.to_owned(),
-        })
+        for node in state.members.keys() {
+            if state
+                .member(*node)
+                .is_some_and(|member| member.name == id_or_name)
+            {
+                return Ok(*node);
+            }
+        }
+
+        let removed = state
+            .members
+            .iter()
+            .rfind(|(_, member)| member.name == id_or_name);
+        match removed {
+            Some((node, _)) => Ok(*node),
+            None => Err(NodeError::NotFound {
+                what: "machine",
+                name: id_or_name.to_owned(),
+            }),
+        }
     }
 
     /// The names of all nodes, including removed ones.

@@ -13,11 +13,11 @@ use tokio::sync::mpsc;
 use crate::error::NodeError;
 use crate::worker;
 use ringfort_store::data_dir;
-use ringfort_store::roots::Taken;
+use ringfort_store::roots::LostFile;
 use ringfort_store::space::Space;
 
-/// Pieces of a body that are written together.
-const PIECES_AT_ONCE: usize = 16;
+/// The most pieces of a body that one blocking call writes.
+const PIECES_PER_WRITE: usize = 16;
 
 /// The result of the last disk check.
 #[derive(Debug, Clone, Default)]
@@ -26,7 +26,7 @@ pub struct Health {
     /// A directory of this node that has disappeared, worded as the start of a sentence.
     pub gone: Option<String>,
     /// A single file that the next start needs and will not find.
-    pub taken: Option<Taken>,
+    pub taken: Option<LostFile>,
     /// Free bytes or inodes are below the reserve.
     pub disk_full: bool,
     /// The index is stuck on one step.
@@ -38,7 +38,7 @@ pub struct Health {
 impl Health {
     /// Whether new writes would be lost at the next start.
     pub fn keeps_nothing(&self) -> bool {
-        self.gone.is_some() || matches!(self.taken, Some(Taken::Journal(_)))
+        self.gone.is_some() || matches!(self.taken, Some(LostFile::Journal(_)))
     }
 }
 
@@ -74,6 +74,7 @@ impl DataDisk {
         if health.keeps_nothing() {
             return Err(NodeError::FilesGone);
         }
+
         let Health {
             space, disk_full, ..
         } = health;
@@ -117,26 +118,29 @@ impl DataDisk {
     }
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
-    pub async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
+    pub async fn spool_to_file(&self, mut body: Pieces) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io {
             doing: "keeping the upload",
             source,
         };
+
         let dir = self.dir.clone();
         let mut file = worker::block("keeping the upload", move || {
             data_dir::unnamed(&dir).map_err(failed)
         })
         .await?;
+
         while let Some(piece) = body.recv().await {
-            let broke = |error| {
+            let upload_error = |error| {
                 NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"))
             };
-            let mut pieces = vec![piece.map_err(broke)?];
-            while pieces.len() < PIECES_AT_ONCE
+            let mut pieces = vec![piece.map_err(upload_error)?];
+            while pieces.len() < PIECES_PER_WRITE
                 && let Ok(piece) = body.try_recv()
             {
-                pieces.push(piece.map_err(broke)?);
+                pieces.push(piece.map_err(upload_error)?);
             }
+
             self.check_space()?;
             let written = worker::block("keeping the upload", move || {
                 pieces
@@ -147,6 +151,7 @@ impl DataDisk {
             });
             file = written.await?;
         }
+
         Ok(file)
     }
 

@@ -1,6 +1,6 @@
 //! A drill injects faults into a running node, for tests and for operators. It is active only if an
-//! environment variable names its file. Lanes stay cut and messages are lost while the file says
-//! so. Each appearance of a failure's keyword causes that failure once.
+//! environment variable names its file. Lanes stay cut and messages are lost while the file has the
+//! matching keywords. Each appearance of a failure's keyword causes that failure once.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -19,7 +19,7 @@ mod fail;
 pub mod kept;
 pub mod spare;
 
-pub use fail::{meet_body, meet_feed, meet_request};
+pub use fail::{maybe_panic_in_body, maybe_panic_in_feed, maybe_panic_in_request};
 
 const CUT_FILE_BYTES_MAX: u64 = 1024;
 
@@ -28,7 +28,7 @@ pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";
 
 /// Lines of a log storm between two clock checks. That is 100 checks a second at the highest rate
 /// that tests use.
-const STORM_AT_ONCE: u32 = 1000;
+const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its
 /// words are separated by whitespace:
@@ -52,58 +52,64 @@ pub fn begin(peers: &Peers, node: NodeId) {
          is to serve"
     );
     let peers = peers.clone();
-    worker::keep("drill", move || follow(peers.clone(), node, path.clone()));
+    worker::keep("drill", move || {
+        poll_file(peers.clone(), node, path.clone())
+    });
 }
 
-async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
+async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
     let mut cut = BTreeSet::new();
-    let mut lost = 0;
+    let mut applied_loss = 0;
     let mut failures = fail::Failures::begin(&read(&path), node);
+
     loop {
         let text = read(&path);
-        failures.look(&text);
-        let text = said_to(node, &text);
-        spare::look(&text);
+        failures.trigger_new(&text);
+        let text = keywords_for(node, &text);
+        spare::apply(&text);
         age::set(number_of(&text, "age="), clock_of(&text));
         let lines = number_of(&text, "storm=");
         let storm = tokio::task::spawn_blocking(move || storm(lines));
-        let wanted = listed(&text);
+        let requested = named_lanes(&text);
         let loss = loss_of(&text);
-        if loss != lost {
+
+        if loss != applied_loss {
             tracing::warn!(percent = loss, "a drill changed how many messages are lost");
             peers.lose(loss);
-            lost = loss;
+            applied_loss = loss;
         }
+
         for lane in Lane::ALL {
             let name = lane.name();
-            if wanted.contains(name) != cut.contains(name) {
+            if requested.contains(name) != cut.contains(name) {
                 tracing::warn!(
                     lane = name,
-                    cut = wanted.contains(name),
+                    cut = requested.contains(name),
                     "a drill changed a lane"
                 );
-                peers.cut(Some(lane), None, wanted.contains(name));
+                peers.cut(Some(lane), None, requested.contains(name));
             }
         }
-        cut = wanted;
+        cut = requested;
+
         tokio::time::sleep(CUT_FILE_EVERY).await;
         let _ended = storm.await;
     }
 }
 
 /// The words that apply to a node: those without a suffix, and those with its id.
-fn said_to(node: NodeId, text: &str) -> String {
-    let words = text
+fn keywords_for(node: NodeId, text: &str) -> String {
+    let keywords = text
         .split_whitespace()
         .filter_map(|word| match word.split_once('@') {
             Some((word, number)) => (number == node.to_string()).then_some(word),
             None => Some(word),
         });
-    words.collect::<Vec<_>>().join(" ")
+    keywords.collect::<Vec<_>>().join(" ")
 }
 
 /// The lanes that the text names.
-fn listed(text: &str) -> BTreeSet<&'static str> {
+fn named_lanes(text: &str) -> BTreeSet<&'static str> {
     let named = |lane: &Lane| text.split_whitespace().any(|word| word == lane.name());
     Lane::ALL
         .into_iter()
@@ -117,7 +123,7 @@ fn storm(lines_per_s: u32) {
     let begun = time::mono();
     for line in 0..lines_per_s / 10 {
         // Spread the lines evenly, like errors that occur on each request.
-        if line % STORM_AT_ONCE == 0 {
+        if line % STORM_BATCH_LINES == 0 {
             let due = Duration::from_secs(1) * line / lines_per_s;
             std::thread::park_timeout(due.saturating_sub(begun.elapsed()));
         }
@@ -132,26 +138,26 @@ fn storm(lines_per_s: u32) {
 
 /// The number after a prefix, or 0 if the prefix is absent.
 fn number_of(text: &str, word: &str) -> u32 {
-    let said = text
+    let value = text
         .split_whitespace()
         .find_map(|given| given.strip_prefix(word));
-    said.and_then(|number| number.parse().ok()).unwrap_or(0)
+    value.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 /// The wall clock's offset in seconds. Negative means behind.
 fn clock_of(text: &str) -> i64 {
-    let said = text
+    let value = text
         .split_whitespace()
         .find_map(|word| word.strip_prefix("clock="));
-    said.and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
+    value.and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }
 
 /// The percentage of messages to drop.
 fn loss_of(text: &str) -> u8 {
-    let said = text
+    let value = text
         .split_whitespace()
         .find_map(|word| word.strip_prefix("loss="));
-    said.and_then(|percent| percent.parse().ok()).unwrap_or(0)
+    value.and_then(|percent| percent.parse().ok()).unwrap_or(0)
 }
 
 fn read(path: &Path) -> String {
@@ -166,14 +172,14 @@ fn read(path: &Path) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{clock_of, listed, loss_of, number_of, read, said_to};
+    use super::{clock_of, keywords_for, loss_of, named_lanes, number_of, read};
     use ringfort_base::id::NodeId;
 
     #[test]
     fn only_lanes_that_are_named_are_cut() {
-        assert_eq!(listed(""), BTreeSet::new());
+        assert_eq!(named_lanes(""), BTreeSet::new());
         assert_eq!(
-            listed("bulk\n control\tcontrols x\n"),
+            named_lanes("bulk\n control\tcontrols x\n"),
             BTreeSet::from(["bulk", "control"])
         );
         assert_eq!(
@@ -189,7 +195,7 @@ mod tests {
             [0, 0, 5]
         );
         assert_eq!(
-            said_to(NodeId(2), "bulk loss=5@2 gossip@12 storm=3@1 control@2"),
+            keywords_for(NodeId(2), "bulk loss=5@2 gossip@12 storm=3@1 control@2"),
             "bulk loss=5 control"
         );
         assert_eq!(read(std::path::Path::new("/nothing/here")), "");

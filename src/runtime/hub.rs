@@ -43,7 +43,7 @@ pub struct HubClient {
 /// Unknown fields are ignored, because a hub may be years newer than a site.
 #[derive(Deserialize)]
 struct WireResponse {
-    /// Tells a hub's response from that of any other server that sends JSON.
+    /// The field distinguishes a hub's response from that of any other server that sends JSON.
     hub: u32,
     request: Option<BundleRequest>,
     release: Option<WireOffer>,
@@ -100,6 +100,7 @@ impl HubClient {
             &mut io::sink(),
         );
         let head @ Parts { status, .. } = &head.map_err(|why| self.failure(&why))?;
+
         // Only the port of the API knows this path, even if it refuses the site.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
             let advice = if is_block_page(head) {
@@ -112,6 +113,7 @@ impl HubClient {
                 self.address()
             ));
         }
+
         Ok(format!(
             "{} knows this site as {}; no summary was sent",
             self.address(),
@@ -119,7 +121,8 @@ impl HubClient {
         ))
     }
 
-    /// A failed download leaves its beginning in the data directory, for the next call.
+    /// Downloads an offered file. After a failure, the next call resumes from the partial file in
+    /// the data directory.
     pub fn download(
         &self,
         kind: OfferKind,
@@ -237,17 +240,22 @@ fn likely_cause(status: StatusCode) -> &'static str {
 fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, String> {
     // A struct also deserializes from an array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
-    let response = serde_json::from_slice::<WireResponse>(bytes)
-        .ok()
-        .filter(|it| is_object && it.hub >= 1);
-    let response = response
-        .ok_or_else(|| format!("its response of {} bytes is not that of a hub", bytes.len()))?;
+    let response = match serde_json::from_slice::<WireResponse>(bytes) {
+        Ok(response) if is_object && response.hub >= 1 => response,
+        _ => {
+            return Err(format!(
+                "its response of {} bytes is not that of a hub",
+                bytes.len()
+            ));
+        }
+    };
 
     let request = response.request.map(parse_request).transpose()?;
     let offers = [
         (OfferKind::Release, response.release),
         (OfferKind::App, response.app),
     ];
+
     let offers = offers
         .into_iter()
         .filter_map(|(kind, offer)| Some(parse_offer(kind, offer?)));
@@ -280,14 +288,15 @@ fn parse_offer(
     // A semantic version may have a plus.
     let is_name =
         |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
-    let sha256 = codec::from_hex(&sha256)
-        .filter(|_| is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX));
-    let sha256 = sha256.ok_or_else(|| {
-        format!(
-            "its offer `{}` has an invalid version, key or digest",
-            kind.name()
-        )
-    })?;
+    let sha256 = match codec::from_hex(&sha256) {
+        Some(sha256) if is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX) => sha256,
+        _ => {
+            return Err(format!(
+                "its offer `{}` has an invalid version, key or digest",
+                kind.name()
+            ));
+        }
+    };
 
     let notes = one_line(&notes.unwrap_or_default());
     Ok(Offer {

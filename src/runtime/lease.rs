@@ -49,10 +49,12 @@ impl LeaseWatch {
         Err(NodeError::Unknown)
     }
 
+    /// The blocking form of [`Self::wait_until_valid`].
     pub fn block_until_valid(&mut self) -> Result<(), NodeError> {
-        self.wait_until_valid()
-            .now_or_never()
-            .unwrap_or_else(|| Handle::current().block_on(self.wait_until_valid()))
+        if let Some(result) = self.wait_until_valid().now_or_never() {
+            return result;
+        }
+        Handle::current().block_on(self.wait_until_valid())
     }
 }
 

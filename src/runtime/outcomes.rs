@@ -43,7 +43,7 @@ impl Sum {
 }
 
 pub struct Outcomes {
-    /// Keeps a client from choosing a name whose hash is that of another series.
+    /// The seed is random, so that a client cannot choose a name that collides with another series.
     seed: u64,
     counts: Mutex<BTreeMap<u64, (Series, Sum)>>,
     pub extremes: Extremes,
@@ -115,32 +115,35 @@ impl Outcomes {
         if count == 0 {
             return;
         }
+
         let hash = outcome.hash(self.seed);
         let mut counts = self.counts.lock();
+
+        // Once the table is full, all new series share one overflow row.
         let has_room = counts.len() < SERIES_MAX || counts.contains_key(&hash);
-        let series = || {
-            if has_room {
-                outcome.series()
-            } else {
-                Series::overflow()
-            }
+        let (_, sum) = if has_room {
+            counts
+                .entry(hash)
+                .or_insert_with(|| (outcome.series(), Sum::default()))
+        } else {
+            counts
+                .entry(0)
+                .or_insert_with(|| (Series::overflow(), Sum::default()))
         };
-        counts
-            .entry(if has_room { hash } else { 0 })
-            .or_insert_with(|| (series(), Sum::default()))
-            .1
-            .add(count, outcome.took);
+        sum.add(count, outcome.took);
     }
 
     /// Counts an outcome only if its series already exists, and returns whether it does. The caller
     /// then has to validate names only for a new series.
     pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
-        self.counts
-            .lock()
-            .get_mut(&hash)
-            .map(|(_, sum)| sum.add(1, outcome.took))
-            .is_some()
+        let mut counts = self.counts.lock();
+        let Some((_, sum)) = counts.get_mut(&hash) else {
+            return false;
+        };
+
+        sum.add(1, outcome.took);
+        true
     }
 
     /// Returns the counts since the last call, and resets them.

@@ -32,12 +32,12 @@ pub fn no_oom_kill_since(before: Option<u64>) -> bool {
 }
 
 pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
-    let status = process(pid).and_then(|it| it.status().ok());
+    let status = process(pid).and_then(|process| process.status().ok());
     Memory {
-        resident: status_bytes(status.as_ref(), |it| it.vmrss),
-        peak: status_bytes(status.as_ref(), |it| it.vmhwm),
+        resident: status_bytes(status.as_ref(), |status| status.vmrss),
+        peak: status_bytes(status.as_ref(), |status| status.vmhwm),
         limit: group.and_then(Group::limit),
-        machine_free: Meminfo::current().ok().and_then(|it| it.mem_available),
+        machine_free: Meminfo::current().ok().and_then(|info| info.mem_available),
     }
 }
 
@@ -64,8 +64,8 @@ pub fn major_faults() -> Option<u64> {
 
 /// The bytes of this process that are in swap.
 pub fn swapped_bytes() -> Option<u64> {
-    status_bytes(Process::myself().ok()?.status().ok().as_ref(), |it| {
-        it.vmswap
+    status_bytes(Process::myself().ok()?.status().ok().as_ref(), |status| {
+        status.vmswap
     })
 }
 
@@ -77,28 +77,28 @@ pub fn open_file_count(pid: u32) -> Option<u64> {
 
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
 pub fn prometheus_metrics(started_s: u64) -> String {
-    let status = Process::myself().and_then(|it| it.status()).ok();
+    let status = Process::myself().and_then(|process| process.status()).ok();
     // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing
     // a million sockets.
     let fd_count = fs::metadata("/proc/self/fd")
         .ok()
-        .map(|it| it.len())
+        .map(|metadata| metadata.len())
         .filter(|count| *count > 0);
     let gauges = [
         (
             "resident_memory_bytes",
             "Resident memory.",
-            status_bytes(status.as_ref(), |it| it.vmrss),
+            status_bytes(status.as_ref(), |status| status.vmrss),
         ),
         (
             "virtual_memory_bytes",
             "Virtual memory.",
-            status_bytes(status.as_ref(), |it| it.vmsize),
+            status_bytes(status.as_ref(), |status| status.vmsize),
         ),
         (
             "threads",
             "Threads of the operating system.",
-            status.as_ref().map(|it| it.threads),
+            status.as_ref().map(|status| status.threads),
         ),
         (
             "open_fds",
@@ -140,14 +140,14 @@ pub fn prometheus_metrics(started_s: u64) -> String {
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
 pub fn is_stopped(pid: u32) -> bool {
     let state = process(pid)
-        .and_then(|it| it.stat().ok())
+        .and_then(|process| process.stat().ok())
         .map(|stat| stat.state);
     matches!(state, Some('T' | 't'))
 }
 
 /// The threads of a process: name, state, and what each waits for in the kernel.
 pub fn describe_threads(pid: u32) -> Vec<String> {
-    let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else {
+    let Some(tasks) = process(pid).and_then(|process| process.tasks().ok()) else {
         return Vec::new();
     };
     let describe = |task: Task| {

@@ -1,5 +1,5 @@
-//! The configuration in force: this machine's own, which `app` reads from its file, over the
-//! settings of the cluster. Subsystems watch [`Settings`], so a change holds without a restart.
+//! The configuration in force: this machine's own, which the daemon reads from its file, overrides
+//! the cluster's settings. Subsystems watch [`Settings`], so a change applies without a restart.
 
 pub mod calls;
 pub mod hub;
@@ -115,11 +115,11 @@ impl Settings {
         self.after_promotion.as_deref().unwrap_or(self)
     }
 
-    /// These settings without any way to another server. Subsystems then wait as if none were set
-    /// up.
+    /// Removes every address of another server from these settings, for a restored copy. Subsystems
+    /// then wait as if none were set up.
     fn isolated(self, data: &Path) -> Self {
         Self {
-            // The site may share any other directory.
+            // A directory outside the data directory may be shared with the original site.
             backups: self
                 .backups
                 .clone()
@@ -149,14 +149,14 @@ impl Settings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyslogServer {
     pub url: String,
-    /// `None` for those of the system.
+    /// The authorities that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
     /// Messages end with a line feed, and have no length in front.
     pub has_line_ends: bool,
     pub resend_from: Option<u64>,
 }
 
-/// What `app` knows of this machine's own configuration.
+/// This machine's own configuration, as the daemon has read it.
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub in_force: Config,
@@ -180,7 +180,7 @@ pub struct Reloaded {
     pub warnings: Vec<String>,
 }
 
-/// What `app` is asked to read.
+/// The part of the configuration that the daemon should read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
     All,
@@ -238,9 +238,10 @@ impl Configuration {
     /// Changes the machine's configuration, combines it with the cluster's latest settings, and
     /// publishes the result.
     pub fn change_machine(&self, change: impl FnOnce(&mut Machine)) {
-        // Held to the end, so that an older result never replaces a newer one.
+        // The lock is held to the end, so that an older result never replaces a newer one.
         let mut machine = self.machine.lock();
         change(&mut machine);
+
         let state = self.control.state();
         let settings = combine(
             &machine,
@@ -248,41 +249,41 @@ impl Configuration {
             &self.data,
             &self.cluster.who.name,
         );
-        self.in_force
-            .send_replace(Arc::new(if state.is_restored_copy() {
-                settings.isolated(&self.data)
-            } else {
-                settings
-            }));
+        let settings = if state.is_restored_copy() {
+            settings.isolated(&self.data)
+        } else {
+            settings
+        };
+        self.in_force.send_replace(Arc::new(settings));
     }
 
-    /// Follows the settings of the cluster.
+    /// Publishes new settings whenever the cluster's settings change.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
+        let mut index_changes = self.control.watch_index();
         let mut known = None;
         loop {
             let state = self.control.state();
             let inputs = (state.sections.settings.clone(), state.is_restored_copy());
             if known.as_ref() != Some(&inputs) {
                 self.change_machine(|_| {});
+
                 let data = self.data.clone();
                 let key = state
                     .sections
                     .settings
                     .get("support_key")
                     .map(|key| key.reveal().to_owned());
-                if let Err(error) = worker::block("noting the vendor's key", move || {
-                    support::keep_key(&data, key.as_deref())
-                })
-                .await
-                {
+                let saved = worker::block("noting the vendor's key", move || {
+                    support::save_key(&data, key.as_deref())
+                });
+                if let Err(error) = saved.await {
                     tracing::warn!(%error, "a rescue console would not know the vendor's key");
                 }
                 known = Some(inputs);
             }
             drop(state);
 
-            if moved.changed().await.is_err() {
+            if index_changes.changed().await.is_err() {
                 return;
             }
         }
@@ -291,29 +292,35 @@ impl Configuration {
     /// The queue of reload requests. Only the first caller's receiver gets any.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
-        let _already_heard = self.reloads.set(sender);
+        let _already_set = self.reloads.set(sender);
         receiver
     }
 
-    /// Has `app` read the configuration again. After [`NodeError::BadConfig`] nothing has changed.
+    /// Makes the daemon read the configuration again. After [`NodeError::BadConfig`] nothing has
+    /// changed.
     pub async fn reload(&self, what: Reload) -> Result<Reloaded, NodeError> {
-        let (request, answer) = oneshot::channel();
+        let (reply_sender, reply) = oneshot::channel();
         let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
         reloads
-            .try_send((what, request))
+            .try_send((what, reply_sender))
             .map_err(|_full_or_gone| NodeError::Busy)?;
-        answer
+
+        reply
             .await
             .map_err(|_gone| NodeError::Stopping)?
             .map_err(NodeError::BadConfig)
     }
 
     /// Whether this is the node's own name or one of the configured ones.
-    pub fn is_called(&self, name: &str) -> bool {
-        let is = |known: &String| known.eq_ignore_ascii_case(name);
+    pub fn has_name(&self, name: &str) -> bool {
+        let is_match = |known: &String| known.eq_ignore_ascii_case(name);
         let settings = self.now();
-        is(&self.cluster.who.name)
-            || settings.names.iter().chain(&settings.cluster_names).any(is)
+        is_match(&self.cluster.who.name)
+            || settings
+                .names
+                .iter()
+                .chain(&settings.cluster_names)
+                .any(is_match)
             || settings
                 .web
                 .host()
@@ -331,34 +338,40 @@ fn advertised_host(config: &Config) -> Option<String> {
         !is_local && !shared.iter().any(|name| name.eq_ignore_ascii_case(host))
     };
 
-    let host_of = |given: &String| {
-        Some(
-            listen::with_port(given, 0)
-                .rsplit_once(':')?
-                .0
-                .trim_matches(['[', ']'])
-                .to_owned(),
-        )
+    let host_of = |address: &String| {
+        let with_port = listen::with_port(address, 0);
+        let (host, _port) = with_port.rsplit_once(':')?;
+        Some(host.trim_matches(['[', ']']).to_owned())
     };
     config.advertise().iter().filter_map(host_of).find(is_own)
 }
 
+/// Computes the settings in force from the machine's configuration and the cluster's settings.
 fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &str) -> Settings {
     let config = machine.in_force.with_cluster(shared);
     let vendor = |key, url: String| {
         // An admin must not get the owner's secret through a proxy or an authority of their own.
         let is_owners = !config.is_of_cluster(key);
-        let is_ignored =
-            |way: &&str| is_owners && config.is_of_cluster(way) && secrets::reveals(way, &url);
-        let ignored = secrets::WAYS.into_iter().find(is_ignored);
-        let way = |way| config.named(way).filter(|_| ignored != Some(way));
+        let is_ignored = |route: &&str| {
+            is_owners && config.is_of_cluster(route) && secrets::reveals(route, &url)
+        };
+        let ignored = secrets::ROUTE_SETTINGS.into_iter().find(is_ignored);
+        let unless_ignored = |route| {
+            if ignored == Some(route) {
+                None
+            } else {
+                config.named(route)
+            }
+        };
+
         Vendor {
-            proxy: way("update_proxy"),
-            authorities: way("update_ca"),
+            proxy: unless_ignored("update_proxy"),
+            authorities: unless_ignored("update_ca"),
             ignored,
             url,
         }
     };
+
     let read = machine.read.with_cluster(shared);
     let entries = config
         .rows()
@@ -371,6 +384,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
             live: row.live,
             help: row.help.to_owned(),
         });
+
     // For compatibility, a relative path in a machine's file starts at the working directory.
     let base = if config.is_of_cluster("backup_dir") {
         data
@@ -385,6 +399,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
             ..schedule
         })
     };
+
     let hub = hub::HubSettings::of(&config, |url| vendor("hub_url", url));
     let support = Support::of(&config, &hub, |url| vendor("support_url", url));
 
@@ -428,10 +443,10 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
             authorities: config.named("syslog_ca"),
             has_line_ends: config
                 .named("syslog_framing")
-                .is_some_and(|it| it == "lines"),
+                .is_some_and(|value| value == "lines"),
             resend_from: config
                 .named("syslog_resend_from")
-                .and_then(|it| it.parse().ok()),
+                .and_then(|value| value.parse().ok()),
         }),
         config: entries.collect(),
         certificate: machine.certificate.clone(),

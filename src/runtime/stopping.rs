@@ -1,4 +1,4 @@
-//! The signal that tells background work and streams that the node stops.
+//! The signal that notifies background work and streams that the node is stopping.
 
 use tokio::sync::watch;
 

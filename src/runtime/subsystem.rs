@@ -21,8 +21,8 @@ pub trait Subsystem: Send + Sync {
         Vec::new()
     }
 
-    /// How many things it has now, such as present devices. The report tells of lasting changes in
-    /// them.
+    /// Its current counts, such as the number of present devices. The report shows lasting changes
+    /// in them.
     fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }

@@ -79,8 +79,8 @@ impl Vendor {
         )
     }
 
-    /// Downloads the newest release above `current`. `None` if there is none. A failed download
-    /// leaves its beginning in the data directory, if there is one, for the next call. Blocks.
+    /// Downloads the newest release above `current`. Returns `None` if there is none. After a
+    /// failure, the next call resumes from the partial file in `data`, if that is given. Blocks.
     pub fn fetch_newest_release(
         &self,
         current: &str,
@@ -164,7 +164,7 @@ impl Vendor {
         let head = response.head.clone();
         if head.status.is_success() {
             copy_body(response, bytes_max, writer, &|| {
-                within(RESPONSE_TIMEOUT, Some(deadline))
+                cap_timeout(RESPONSE_TIMEOUT, Some(deadline))
             })?;
         }
         Ok(head)
@@ -260,10 +260,10 @@ impl Vendor {
 
         // No redirects: the file must not go to another host.
         let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
-        let status = response
-            .map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?
-            .head
-            .status;
+        let response =
+            response.map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
+
+        let status = response.head.status;
         if status.is_success() {
             Ok(())
         } else {
@@ -280,12 +280,12 @@ impl Vendor {
 
         let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
         copy_body(response, bytes_max, writer, &|| {
-            within(RESPONSE_TIMEOUT, deadline)
+            cap_timeout(RESPONSE_TIMEOUT, deadline)
         })
         .map(|()| url)
     }
 
-    /// Asks for the bytes from `offset` on. Returns the head of the last response, and its URL.
+    /// Requests the bytes from `offset` on. Returns the last response, and its URL.
     fn get_from(
         &self,
         url: &str,
@@ -339,7 +339,7 @@ impl Vendor {
         let upload_time =
             Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
         block_on(
-            within(RESPONSE_TIMEOUT + upload_time, deadline),
+            cap_timeout(RESPONSE_TIMEOUT + upload_time, deadline),
             endpoint.request(stream, method, &headers, body),
         )
     }
@@ -355,6 +355,7 @@ impl Vendor {
             .map(split_login)
             .transpose()
             .map_err(|error| format!("the proxy: {error}"))?;
+
         let mut authorities = Vec::new();
         if endpoint.is_tls
             || proxy_endpoint
@@ -368,10 +369,11 @@ impl Vendor {
 
         let Some((proxy_endpoint, login)) = proxy_endpoint else {
             return block_on(
-                within(RESPONSE_TIMEOUT, deadline),
+                cap_timeout(RESPONSE_TIMEOUT, deadline),
                 endpoint.connect(authorities),
             );
         };
+
         let address = proxy_endpoint.address();
         let (host, port) =
             proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
@@ -382,12 +384,13 @@ impl Vendor {
         };
 
         let stream = block_on(
-            within(RESPONSE_TIMEOUT, deadline),
+            cap_timeout(RESPONSE_TIMEOUT, deadline),
             proxy_endpoint.connect(authorities.clone()),
         )
         .map_err(|error| format!("the proxy {error}"))?;
+
         block_on(
-            within(RESPONSE_TIMEOUT, deadline),
+            cap_timeout(RESPONSE_TIMEOUT, deadline),
             endpoint.connect_via_proxy(stream, &proxy, authorities),
         )
     }
@@ -396,11 +399,11 @@ impl Vendor {
 /// Rewrites `v1.0.0` as `1.0.0`, because the parser skips such an entry. `None` if this is no list.
 fn without_version_prefixes(list: &str) -> Option<String> {
     let mut list: Value = serde_json::from_str(list).ok()?;
-    for version in list
-        .get_mut("releases")?
-        .as_array_mut()?
+    let releases = list.get_mut("releases")?.as_array_mut()?;
+
+    for version in releases
         .iter_mut()
-        .filter_map(|it| it.get_mut("version"))
+        .filter_map(|release| release.get_mut("version"))
     {
         if let Some(plain) = version
             .as_str()
@@ -427,9 +430,10 @@ fn file_url(release: &Release) -> Result<String, String> {
 fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let (login, host) = authority
-        .rsplit_once('@')
-        .map_or((None, authority), |(login, host)| (Some(login), host));
+    let (login, host) = match authority.rsplit_once('@') {
+        Some((login, host)) => (Some(login), host),
+        None => (None, authority),
+    };
 
     let basic = login.map(|login| {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -455,7 +459,7 @@ fn absolute_location(response: &Response) -> Option<String> {
 }
 
 /// `timeout`, shortened so that it ends by the deadline.
-fn within(timeout: Duration, deadline: Option<Instant>) -> Duration {
+fn cap_timeout(timeout: Duration, deadline: Option<Instant>) -> Duration {
     deadline.map_or(timeout, |deadline| {
         timeout.min(deadline.saturating_duration_since(time::mono()))
     })

@@ -38,8 +38,7 @@ pub fn running() -> usize {
     tasks::running()
 }
 
-/// Runs a task that ends by itself. A panic in it is reported by the panic hook of `app`, and
-/// counted.
+/// Runs a task that ends by itself. A panic in it is reported by the panic hook, and counted.
 pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -95,28 +94,29 @@ pub fn feed<P: Send + 'static>(
 
 /// Runs a long-lived task, and restarts it after a panic. Too many panics end the process. A task
 /// that returns normally is not restarted.
-pub fn keep<F>(name: &'static str, begin: impl Fn() -> F + Send + 'static) -> JoinHandle<()>
+pub fn keep<F>(name: &'static str, make_task: impl Fn() -> F + Send + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let group = tasks::group_named(name, Kind::Kept);
-    let noted = Arc::clone(&group);
-    let kept = async move {
+    let stats = Arc::clone(&group);
+
+    let supervised = async move {
         let mut restarts = Restarts::default();
-        while let Err(panic) = Caught::new(begin()).await {
+        while let Err(panic) = Caught::new(make_task()).await {
             let why = tasks::panic_message(panic.as_ref());
-            noted.failed(&why);
+            stats.failed(&why);
             match restarts.failed(Uptime::now().as_millis()) {
                 Verdict::Again(pause) => {
                     tracing::error!(task = name, why, "a task failed and is begun again");
                     tokio::time::sleep(pause).await;
-                    noted.begun_again();
+                    stats.begun_again();
                 }
-                Verdict::GiveUp => end(name, &why, "failed too often"),
+                Verdict::GiveUp => exit_process(name, &why, "failed too often"),
             }
         }
     };
-    start(name, Metered::new(tasks::enter(group), kept))
+    start(name, Metered::new(tasks::enter(group), supervised))
 }
 
 /// Runs a task that the node needs and cannot restart. A panic in it ends the process.
@@ -124,12 +124,13 @@ pub fn vital<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    let gone = |name, why: &str| end(name, why, "failed, and the node cannot be without it");
-    start(name, tasks::vital(name, task, gone))
+    let on_panic =
+        |name, why: &str| exit_process(name, why, "failed, and the node cannot be without it");
+    start(name, tasks::vital(name, task, on_panic))
 }
 
 /// Ends the process, so that the supervisor restarts it.
-fn end(name: &'static str, why: &str, what: &'static str) -> ! {
+fn exit_process(name: &'static str, why: &str, what: &'static str) -> ! {
     tracing::error!(
         task = name,
         why,
@@ -144,21 +145,21 @@ pub fn block<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
 ) -> impl Future<Output = Result<T, NodeError>> + Send {
-    let (tell, told) = oneshot::channel();
-    let blocked = blocked(name, Box::new(move || drop(tell.send(work()))));
+    let (sender, receiver) = oneshot::channel();
+    let finished = run_blocking(name, Box::new(move || drop(sender.send(work()))));
     async move {
-        blocked.await?;
-        told.await.unwrap_or(Err(NodeError::Unknown))
+        finished.await?;
+        receiver.await.unwrap_or(Err(NodeError::Unknown))
     }
 }
 
-/// Not generic, so that it is compiled once.
-async fn blocked(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
+/// The body of [`block`]. It is not generic, so that it is compiled only once.
+async fn run_blocking(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
     let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
     let done = tasks::blocking::run(move || {
-        let turn = counted.turn();
+        let measurement = counted.turn();
         NAME.sync_scope(name, work);
-        turn.over();
+        measurement.over();
     });
     done.await.map_err(|source| NodeError::Io {
         doing: name,

@@ -1,5 +1,5 @@
-//! The file `appended` of the data directory: a time that is later than every key which this node
-//! has made for an append. With it, keys go on rising after a restart with a clock that was set
+//! The file `appended` of the data directory holds a time that is later than every key which this
+//! node has made for an append. It keeps keys rising after a restart with a clock that was set
 //! back.
 
 use std::path::Path;

@@ -41,7 +41,7 @@ mod tests {
             steady_ms: 200_002,
             wall_ms: 3,
         });
-        clock.look(Reading {
+        clock.record_reading(Reading {
             boot: 1,
             steady_ms: 200_302,
             wall_ms: 1_000_000,

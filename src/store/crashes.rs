@@ -59,12 +59,11 @@ impl Crashes {
             let is_newer = report.repeats > 0
                 && self
                     .read(&report.id)?
-                    .is_none_or(|it| it.repeats < report.repeats);
-            return if is_newer {
-                data_dir::write_whole(&path, &report.encode())
-            } else {
-                Ok(())
-            };
+                    .is_none_or(|stored| stored.repeats < report.repeats);
+            if is_newer {
+                data_dir::write_whole(&path, &report.encode())?;
+            }
+            return Ok(());
         }
 
         data_dir::make(&self.dir)?;
@@ -76,7 +75,7 @@ impl Crashes {
         data_dir::write_whole(&path, &bytes)
     }
 
-    /// The app gets half of a node's places, so that it cannot push the node's own reports out.
+    /// Limits the app to half of a node's reports, so that it cannot push the node's own ones out.
     fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
         let is_of_app = |id: &CrashId| {
             id.node() == node
@@ -88,13 +87,9 @@ impl Crashes {
                     }))
                 )
         };
-        for old in self
-            .names(REPORT)?
-            .into_iter()
-            .rev()
-            .filter(is_of_app)
-            .skip(CRASHES_PER_NODE_MAX / 2 - 1)
-        {
+        let newest_first = self.names(REPORT)?.into_iter().rev().filter(is_of_app);
+
+        for old in newest_first.skip(CRASHES_PER_NODE_MAX / 2 - 1) {
             fs::remove_file(self.path(&old, REPORT))?;
             self.delivered(&old);
         }
@@ -107,17 +102,19 @@ impl Crashes {
         if !nodes.contains(&node) && nodes.len() >= CRASH_NODES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
+
         let size =
             |id: &CrashId| fs::metadata(self.path(id, REPORT)).map_or(0, |metadata| metadata.len());
-        let mut theirs: Vec<(CrashId, u64)> = all
+        let mut of_node: Vec<(CrashId, u64)> = all
             .into_iter()
             .filter(|id| id.node() == node)
             .map(|id| (id.clone(), size(&id)))
             .collect();
-        theirs.reverse();
-        let mut total = bytes + theirs.iter().map(|(_, size)| size).sum::<u64>();
-        while theirs.len() >= CRASHES_PER_NODE_MAX || total > CRASH_BYTES_PER_NODE_MAX {
-            let Some((oldest, size)) = theirs.pop() else {
+        of_node.reverse();
+
+        let mut total = bytes + of_node.iter().map(|(_, size)| size).sum::<u64>();
+        while of_node.len() >= CRASHES_PER_NODE_MAX || total > CRASH_BYTES_PER_NODE_MAX {
+            let Some((oldest, size)) = of_node.pop() else {
                 break;
             };
             fs::remove_file(self.path(&oldest, REPORT))?;
@@ -128,12 +125,12 @@ impl Crashes {
     }
 
     pub fn bytes_of(&self, node: NodeId) -> u64 {
-        let theirs = self
+        let of_node = self
             .names(REPORT)
             .unwrap_or_default()
             .into_iter()
             .filter(|id| id.node() == node);
-        theirs
+        of_node
             .filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok())
             .map(|metadata| metadata.len())
             .sum()
@@ -144,12 +141,13 @@ impl Crashes {
         data_dir::write_whole(&self.path(id, TODO), b"")
     }
 
-    /// If the mark cannot be removed, the report is sent again, which is harmless.
+    /// Removes the mark of [`Self::to_deliver`]. If that fails, the report is sent again, which is
+    /// harmless.
     pub fn delivered(&self, id: &CrashId) {
         let _missing = fs::remove_file(self.path(id, TODO));
     }
 
-    /// Oldest first.
+    /// Returns the reports that peers still need, oldest first.
     pub fn undelivered(&self) -> Vec<CrashId> {
         self.names(TODO).unwrap_or_default()
     }
@@ -161,6 +159,7 @@ impl Crashes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
+
         let mut bytes = Vec::new();
         file.take(CRASH_BYTES_MAX as u64 + 1)
             .read_to_end(&mut bytes)?;
@@ -173,7 +172,7 @@ impl Crashes {
         self.find(&|_any| true, None)
     }
 
-    /// The readable reports that were made since then. It opens no older file.
+    /// Returns the readable reports that were made since `since_ms`. It opens no older file.
     pub fn made_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
         let recent = self
             .names(REPORT)?
@@ -184,10 +183,10 @@ impl Crashes {
             .collect())
     }
 
-    /// The reports that `takes` accepts, searched from the newest until the deadline.
+    /// The reports that `matches` accepts, searched from the newest until the deadline.
     pub fn find(
         &self,
-        takes: &dyn Fn(&Report) -> bool,
+        matches: &dyn Fn(&Report) -> bool,
         deadline: Option<Instant>,
     ) -> io::Result<Listing> {
         let mut listing = Listing::default();
@@ -197,12 +196,13 @@ impl Crashes {
                 break;
             }
             match self.read(&id) {
-                Ok(Some(report)) if takes(&report) => listing.reports.push(report.short()),
-                // Filtered out, or removed by another process.
+                Ok(Some(report)) if matches(&report) => listing.reports.push(report.short()),
+                // The report does not match, or another process has removed it.
                 Ok(_) => {}
                 Err(_damaged) => listing.damaged.push(format!("{}.{REPORT}", id.as_str())),
             }
         }
+
         listing.reports.reverse();
         listing.damaged.reverse();
         Ok(listing)
@@ -214,6 +214,7 @@ impl Crashes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
+
         let mut names = Vec::new();
         for file in files {
             let name = file?.file_name();
@@ -222,6 +223,7 @@ impl Crashes {
                 .and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
             names.extend(id.and_then(CrashId::parse));
         }
+
         let now_ms = WallTime::now().as_millis();
         names.sort_by_cached_key(|id| id.rank(now_ms));
         Ok(names)

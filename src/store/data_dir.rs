@@ -68,17 +68,21 @@ impl DataDir {
         };
         make(path).map_err(io(path))?;
         claim(path)?;
+
         let me = rustix::process::geteuid().as_raw();
-        let is_lent = is_lent(path, &fs::metadata(path).map_err(io(path))?);
+        let is_root_owned_volume =
+            is_root_owned_volume(path, &fs::metadata(path).map_err(io(path))?);
         let lock = lock(path)?;
+
         for name in SUBDIRS {
             let sub = path.join(name);
             make(&sub).map_err(io(&sub))?;
-            if is_lent {
+            if is_root_owned_volume {
                 close_to_others(&sub, me)?;
             }
         }
-        // See `is_torn_copy`.
+
+        // The lock file records its own inode number, for `is_torn_copy`.
         unless_disk_is_full(
             lock.metadata()
                 .and_then(|file| write!(&lock, "{}", file.ino())),
@@ -110,7 +114,7 @@ pub fn claim(dir: &Path) -> Result<(), DataDirError> {
         path: dir.to_owned(),
         source,
     })?;
-    if is_lent(dir, &metadata) {
+    if is_root_owned_volume(dir, &metadata) {
         return Ok(());
     }
     close_to_others(dir, rustix::process::geteuid().as_raw())?;
@@ -129,6 +133,7 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
+
     let slots = fs::read_dir(dir.join("slots"))
         .into_iter()
         .flatten()
@@ -136,6 +141,7 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
         .map(|entry| entry.path());
     let layout = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
     let releases = slots.flat_map(|slot| [slot.join("ringfort"), slot]);
+
     // Strip a trailing slash, which would hide a symbolic link.
     for path in [dir.components().collect::<PathBuf>()]
         .into_iter()
@@ -159,9 +165,9 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
 }
 
 /// Whether root owns the directory and this process may write to it, but not every user may.
-fn is_lent(dir: &Path, metadata: &fs::Metadata) -> bool {
-    let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-    let is_open = rustix::fs::access(dir, asked).is_ok();
+fn is_root_owned_volume(dir: &Path, metadata: &fs::Metadata) -> bool {
+    let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+    let is_open = rustix::fs::access(dir, required).is_ok();
     metadata.uid() == 0
         && !rustix::process::geteuid().is_root()
         && metadata.mode() & 0o002 == 0
@@ -192,8 +198,8 @@ pub fn is_disk_full(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// For a write that a start can do without, because a node must start and serve reads on a full
-/// disk.
+/// Ignores a full disk, for a write that a start can do without. A node must start and serve reads
+/// on a full disk.
 pub fn unless_disk_is_full(written: io::Result<()>) -> io::Result<()> {
     match written {
         Err(error) if is_disk_full(error.kind()) => Ok(()),
@@ -208,15 +214,16 @@ pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
         path: path.clone(),
         source,
     };
-    // In another user's directory root only finds out whether a node runs.
+    // In another user's directory, root must not write. It only checks whether a node runs.
     let writes = refuse_root(dir).is_ok();
-    let lock = no_link()
+    let lock = no_follow_options()
         .read(true)
         .write(writes)
         .create(writes)
         .truncate(false)
         .open(&path)
         .map_err(failed)?;
+
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(lock),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse {
@@ -227,7 +234,7 @@ pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
 }
 
 /// Options that do not follow a symbolic link or block on a pipe.
-fn no_link() -> fs::OpenOptions {
+fn no_follow_options() -> fs::OpenOptions {
     let mut options = fs::OpenOptions::new();
     options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
     options
@@ -245,15 +252,18 @@ pub fn troubles(dir: &Path) -> Vec<String> {
         match fs::metadata(&path) {
             Err(error) => troubles.push(format!("{shown}: {error}")),
             Ok(metadata) if !metadata.is_dir() => troubles.push(format!("{shown} is no directory")),
-            Ok(metadata) if metadata.uid() != me && !(path == dir && is_lent(dir, &metadata)) => {
+            Ok(metadata)
+                if metadata.uid() != me
+                    && !(path == dir && is_root_owned_volume(dir, &metadata)) =>
+            {
                 let owner = metadata.uid();
                 troubles.push(format!(
                     "{shown} belongs to user {owner}, not to user {me}; run `chown {me} {shown}`"
                 ));
             }
             Ok(_) => {
-                let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-                if let Err(error) = rustix::fs::access(&path, asked) {
+                let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+                if let Err(error) = rustix::fs::access(&path, required) {
                     troubles.push(format!(
                         "{shown} cannot be written to: {}",
                         io::Error::from(error)
@@ -272,6 +282,7 @@ pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
     if let Ok(file) = rustix::fs::open(dir, flags, mode) {
         return Ok(file.into());
     }
+
     // Some file systems lack `O_TMPFILE`.
     let path = dir.join(format!("upload-{:032x}", rng::u128()?));
     let file = fs::OpenOptions::new()
@@ -315,9 +326,10 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut begun = path.as_os_str().to_owned();
-    begun.push(".new");
-    let begun = PathBuf::from(begun);
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
+
     let mut options = fs::OpenOptions::new();
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
     let mut file = options
@@ -325,9 +337,10 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&begun)?;
+        .open(&temporary)?;
+
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&begun, path)?;
+    fs::rename(&temporary, path)?;
     fs::File::open(dir)?.sync_all()
 }

@@ -54,7 +54,9 @@ pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) ->
 pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let mut done = 0;
-    while let Some(rest) = bytes.get_mut(done..).filter(|rest| !rest.is_empty()) {
+    while let Some(rest) = bytes.get_mut(done..)
+        && !rest.is_empty()
+    {
         match file.read_at(rest, offset + done as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => done += read,

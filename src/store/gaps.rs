@@ -1,5 +1,6 @@
-//! The keys that the storage index may have lost. They answer `corrupt` until other owners have
-//! refilled them, or an operator has accepted the loss. All other keys are served as usual.
+//! The keys that the storage index may have lost. Reads of them fail with `corrupt` until other
+//! owners have refilled them, or an operator has accepted the loss. All other keys are served as
+//! usual.
 //!
 //! A salvage knows only the range of a lost block or table, so its gaps begin *unverified*. The
 //! partition's summary still describes what was written. The scrub compares the two, and narrows
@@ -49,15 +50,16 @@ pub struct Gap {
     pub extent: Extent,
 }
 
+/// What is known about the size of a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Extent {
-    /// The scrub has yet to compare it with the summary.
+    /// The scrub has yet to compare the gap with the summary.
     Unverified,
-    /// There was no summary to compare it with.
+    /// There was no summary to compare the gap with.
     Unknown,
-    /// Its bucket lacks this many keys in the partition.
+    /// The gap's bucket lacks this many keys in the partition.
     Missing(u64),
-    /// It is one damaged object.
+    /// The gap is one damaged object.
     OneKey,
 }
 
@@ -91,7 +93,7 @@ impl Gap {
     }
 
     /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after`
-    /// itself. `None` where the gap's bound is no key.
+    /// itself. A bound is `None` if the gap's bound is not a key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.keys;
@@ -128,8 +130,9 @@ pub struct Gaps {
     /// `None` in a store without files.
     path: Option<PathBuf>,
     all: RwLock<Vec<Gap>>,
-    /// Spares each read the lock.
+    /// Lets reads skip the lock while there are no gaps.
     has_any: AtomicBool,
+    /// Serializes changes, so that `all` need not be locked while the file is written.
     writing: Mutex<()>,
 }
 
@@ -152,6 +155,7 @@ impl Gaps {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(from_io(&error)),
         };
+
         Ok(Self {
             path: Some(path),
             has_any: (!all.is_empty()).into(),
@@ -285,11 +289,8 @@ impl Gaps {
     /// is left proves nothing.
     pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
         self.change(|all| {
-            for gap in all
-                .iter_mut()
-                .filter(|gap| gap.extent == Extent::Unverified)
-            {
-                if partitions.contains(gap.partition()) {
+            for gap in all {
+                if gap.extent == Extent::Unverified && partitions.contains(gap.partition()) {
                     gap.extent = Extent::Unknown;
                 }
             }
@@ -305,7 +306,7 @@ impl Gaps {
     pub(crate) fn close(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.change(|all| {
             for (gap, kept) in closed {
-                // In place, so that a gap that stays as it is causes no write.
+                // The gap is replaced in place, so that one that stays the same causes no write.
                 if let Some(position) = all.iter().position(|other| other == gap) {
                     all.splice(
                         position..=position,
@@ -322,7 +323,7 @@ impl Gaps {
 
     /// Applies a change durably. Blocks. After an error nothing has changed.
     fn change(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
-        let _turn = self.writing.lock();
+        let _guard = self.writing.lock();
         let mut changed = self.all();
         change(&mut changed);
         if changed == *self.all.read() {
@@ -345,21 +346,26 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
     }
 
     fs::remove_file(path)?;
-    path.parent()
-        .map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+    if let Some(dir) = path.parent() {
+        fs::File::open(dir)?.sync_all()?;
+    }
+    Ok(())
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
-    let ranges = gaps.iter().map(|gap| {
-        (
-            codec::base64url(&gap.keys.start),
-            codec::base64url(&gap.keys.end),
-        )
-    });
-    let ranges = gaps
-        .iter()
-        .all(|gap| !gap.hides_newer)
-        .then(|| ranges.collect());
+    // Older releases must refuse the file if a gap hides newer values, so it then has no ranges.
+    let ranges = if gaps.iter().any(|gap| gap.hides_newer) {
+        None
+    } else {
+        let encode_range = |gap: &Gap| {
+            (
+                codec::base64url(&gap.keys.start),
+                codec::base64url(&gap.keys.end),
+            )
+        };
+        Some(gaps.iter().map(encode_range).collect())
+    };
+
     let gaps = Some(codec::base64url(&codec::seal(VERSION, CONTEXT, &gaps)));
     Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
 }

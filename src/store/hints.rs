@@ -55,15 +55,13 @@ impl HintFiles {
     pub fn append(&self, node: NodeId, segment: u64, keys: &[IndexKey]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for key in keys {
-            bytes.extend(
-                u16::try_from(key.as_bytes().len())
-                    .map_err(io::Error::other)?
-                    .to_le_bytes(),
-            );
+            let length = u16::try_from(key.as_bytes().len()).map_err(io::Error::other)?;
+            bytes.extend(length.to_le_bytes());
             bytes.extend(key.as_bytes());
         }
 
-        // Never its parents: they are missing only if the node's files were removed.
+        // The parents are not created, because they are missing only if the node's files were
+        // removed.
         if !self.dir.try_exists()? {
             fs::create_dir(&self.dir)?;
         }
@@ -74,7 +72,7 @@ impl HintFiles {
             .write_all(&bytes)
     }
 
-    /// Skips what a power cut has torn.
+    /// Reads the keys of a segment, skipping any that a power cut has torn.
     pub fn read(&self, node: NodeId, segment: u64) -> io::Result<Vec<IndexKey>> {
         let bytes = fs::read(self.path(node, segment))?;
         let mut rest = bytes.as_slice();

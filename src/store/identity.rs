@@ -38,6 +38,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub name: String,
+    /// The first start has finished, so the journals must exist.
     pub born: bool,
     /// The node joined an existing cluster.
     pub joined: bool,
@@ -86,16 +87,16 @@ enum Version {
     Notice(String),
 }
 
-/// What every later release keeps readable in `node.json`.
+/// The fields of `node.json` that every later release keeps readable.
 #[derive(Deserialize)]
-struct Marked {
+struct FormatMarker {
     cluster: String,
     format: Option<Format>,
 }
 
 const VERSION: u8 = 1;
 
-/// The control group may call [`mark`] while startup calls [`confirm`].
+/// Serializes writes, because the control group may call [`mark`] while startup calls [`confirm`].
 static WRITING: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
@@ -109,11 +110,12 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
+
     let damaged = |reason: String| IdentityError::Damaged {
         path: path.clone(),
         reason,
     };
-    if let Ok(Marked {
+    if let Ok(FormatMarker {
         format: Some(Format { level, release }),
         ..
     }) = serde_json::from_slice(&text)
@@ -121,6 +123,7 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     {
         return Err(IdentityError::Newer { needs: release });
     }
+
     let file: NodeFile =
         serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
     match &file.version {
@@ -133,6 +136,7 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         }
         Version::Notice(_) => return Err(damaged("it has no format level".to_owned())),
     }
+
     let cluster =
         u128::from_str_radix(&file.cluster, 16).map_err(|error| damaged(error.to_string()))?;
     let NodeFile {
@@ -166,6 +170,7 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
         born: false,
         joined: false,
     };
+
     for (file, content) in make_certificates(&identity)? {
         let path = dir.join(file);
         data_dir::write_whole(&path, content.as_bytes()).map_err(io(&path))?;
@@ -191,7 +196,7 @@ pub fn join(
     cluster: ClusterId,
     node: NodeId,
     name: &str,
-    given: &IssuedIdentity,
+    issued: &IssuedIdentity,
 ) -> Result<Identity, IdentityError> {
     let identity = Identity {
         cluster,
@@ -200,20 +205,23 @@ pub fn join(
         born: false,
         joined: true,
     };
-    let second = given
+
+    // During a replacement of the authority, a second certificate follows: the old one.
+    let second = issued
         .authority
         .match_indices("-----BEGIN")
         .nth(1)
-        .map_or(given.authority.len(), |(at, _)| at);
-    let (authority, old) = given.authority.split_at(second);
+        .map_or(issued.authority.len(), |(at, _)| at);
+    let (authority, old) = issued.authority.split_at(second);
     if !old.is_empty() {
         write_text(dir.join(replacement::OLD_FILE), old)?;
     }
+
     for (file, content) in [
-        (AUTHORITY_KEY_FILE, given.authority_key.reveal().as_str()),
+        (AUTHORITY_KEY_FILE, issued.authority_key.reveal().as_str()),
         (AUTHORITY_FILE, authority),
-        (peer::KEY_FILE, given.key.reveal()),
-        (peer::CERTIFICATE_FILE, &given.certificate),
+        (peer::KEY_FILE, issued.key.reveal()),
+        (peer::CERTIFICATE_FILE, &issued.certificate),
     ] {
         let path = dir.join(file);
         let io = |source| IdentityError::Io {
@@ -227,7 +235,11 @@ pub fn join(
 }
 
 /// Issues the credentials for a joining node.
-pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
+pub fn issue_credentials(
+    dir: &Path,
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<IssuedIdentity, IdentityError> {
     let _settled = replacement::settled(dir)?;
     let peer::PeerFiles {
         authority,
@@ -235,7 +247,7 @@ pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdenti
         key,
     } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
-    // A member that was down at the switch still shows the old one.
+    // A member that was down during the switch still presents a certificate of the old authority.
     let authority = authority + &replacement::read(dir, replacement::OLD_FILE)?.unwrap_or_default();
     Ok(IssuedIdentity {
         authority,
@@ -259,8 +271,8 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
 
 /// The highest format level that anything in the data directory may have.
 pub fn level(dir: &Path) -> Level {
-    marked(dir)
-        .and_then(|marked| marked.format)
+    format_marker(dir)
+        .and_then(|marker| marker.format)
         .map(|format| format.level)
         .unwrap_or_default()
 }
@@ -268,21 +280,25 @@ pub fn level(dir: &Path) -> Level {
 /// Records a format level before any data of that level is stored, so that an older release does
 /// not mistake it for damage. Fails with `Newer` if this release is itself below the level.
 pub fn mark(dir: &Path, format: &Format) -> Result<(), IdentityError> {
-    let _alone = WRITING.lock();
-    if let Some(identity) = read(dir)?.filter(|_| level(dir) < format.level) {
+    let _guard = WRITING.lock();
+    if let Some(identity) = read(dir)?
+        && level(dir) < format.level
+    {
         write_with(dir, &identity, Some(format.clone()))?;
     }
+
+    // This read fails with `Newer` if the recorded level is above this release's.
     read(dir).map(drop)
 }
 
-fn marked(dir: &Path) -> Option<Marked> {
+fn format_marker(dir: &Path) -> Option<FormatMarker> {
     serde_json::from_slice(&fs::read(dir.join("node.json")).ok()?).ok()
 }
 
 fn write(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let _alone = WRITING.lock();
-    let known = marked(dir).filter(|marked| marked.cluster == identity.cluster.to_string());
-    write_with(dir, identity, known.and_then(|marked| marked.format))
+    let _guard = WRITING.lock();
+    let known = format_marker(dir).filter(|marker| marker.cluster == identity.cluster.to_string());
+    write_with(dir, identity, known.and_then(|marker| marker.format))
 }
 
 fn write_with(
@@ -297,6 +313,7 @@ fn write_with(
             format.release
         ))
     };
+
     let file = NodeFile {
         version: format.as_ref().map_or(Version::Number(VERSION), notice),
         format,
@@ -306,6 +323,7 @@ fn write_with(
         born: identity.born,
         joined: identity.joined,
     };
+
     let text = serde_json::to_string_pretty(&file).map_err(io::Error::other);
     let written = text.and_then(|text| data_dir::write_whole(&path, text.as_bytes()));
     written.map_err(|source| IdentityError::Io { path, source })
@@ -315,6 +333,7 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     let ca_key = new_key()?;
     let ca = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
     let ca_certificate = ca.self_signed(&ca_key)?;
+
     let node_key = new_key()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
     let node_certificate =
@@ -383,6 +402,7 @@ pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
         let path = path.to_owned();
         move |source| IdentityError::Io { path, source }
     };
+
     let mut closed = Vec::new();
     for entry in fs::read_dir(dir).map_err(io(dir))? {
         let path = entry.map_err(io(dir))?.path();
@@ -392,6 +412,7 @@ pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
             closed.push(path);
         }
     }
+
     closed.sort_unstable();
     Ok(closed)
 }

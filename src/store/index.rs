@@ -30,7 +30,7 @@ mod tables;
 mod view;
 mod voice;
 
-/// Above every key of an object.
+/// This key sorts above the key of every object.
 pub(crate) const END_OF_KEYS: [u8; 2 * KEY_BYTES_MAX] = [u8::MAX; _];
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -81,8 +81,8 @@ pub trait Index: Send + Sync + 'static {
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         Ok(self.get(key)?.map(Into::into))
     }
-    /// Reads a large object without filling the main cache. After `None`, only an ordinary read can
-    /// tell.
+    /// Reads a large object without filling the main cache. `None` does not prove that the key is
+    /// absent, so the caller must follow it with an ordinary read.
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.get_shared(key)
     }
@@ -97,8 +97,8 @@ pub trait Index: Send + Sync + 'static {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
-    /// The present keys with `pending` applied on top. Its files stay on disk until the result is
-    /// dropped.
+    /// Takes a snapshot of the index with `pending` applied on top. Its files stay on disk until
+    /// the result is dropped.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
     /// Whether the changes in memory are enough for a flush.
     fn is_full(&self) -> bool;
@@ -126,8 +126,8 @@ pub trait Index: Send + Sync + 'static {
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Takes [`Self::garbage_bytes`] of the last run. Without it, a start measures all tables if
-    /// any has a removal.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, a start
+    /// measures all tables if any of them has a removal.
     fn restore_garbage(&self, bytes: u64);
     /// While space is short, the index reclaims even small amounts of it.
     fn set_short_of_space(&self, is_short: bool);

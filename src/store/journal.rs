@@ -72,7 +72,7 @@ impl JournalError {
     }
 }
 
-/// What recovery found and repaired.
+/// What recovery found and repaired when it opened a journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     pub groups: u64,
@@ -82,9 +82,10 @@ pub struct Report {
     /// An unfinished last group that was cut off. This is normal after a power cut during a write.
     pub cut: Option<Cut>,
     /// Descriptions of repairs that a power cut does not explain.
-    pub mended: Vec<String>,
+    pub repairs: Vec<String>,
 }
 
+/// An unfinished last group that recovery removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cut {
     pub group: u64,

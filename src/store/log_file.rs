@@ -75,6 +75,7 @@ impl Writer {
         for base in sealed {
             complete(dir, *base, read)?;
         }
+
         let (log, index, open) = reopen(dir, last, read)?;
         let mut writer = Self {
             dir: dir.to_owned(),
@@ -97,6 +98,7 @@ impl Writer {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         let length = line.len() + 1;
         if self.segment_bytes() + length as u64 > self.bounds.segment_bytes && self.open.end() > 0 {
             self.rotate()?;
@@ -104,6 +106,7 @@ impl Writer {
         if self.open.bytes as usize + length > LOG_BLOCK_BYTES && self.open.bytes > 0 {
             self.end_block()?;
         }
+
         let at = self.position();
         self.waiting.extend_from_slice(line);
         self.waiting.push(b'\n');
@@ -116,10 +119,14 @@ impl Writer {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        let done = self.log.write_all(&self.waiting);
+        let written = self.log.write_all(&self.waiting);
         self.waiting.clear();
-        // The file may hold a partial line, and the block counts lines that were not written.
-        done.or_else(|error| self.recover().and(Err(error)))
+
+        if written.is_err() {
+            // The file may hold a partial line, and the block counts lines that were not written.
+            self.recover()?;
+        }
+        written
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
@@ -163,6 +170,7 @@ impl Writer {
             .into_iter()
             .filter(|base| *base < self.base)
             .collect();
+
         let limit = self
             .bounds
             .total_bytes
@@ -200,6 +208,7 @@ fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Bloc
     if log.metadata()?.len() > u64::from(end) {
         log.set_len(u64::from(end))?;
     }
+
     let open = match blocks.last() {
         Some(last) if (last.bytes as usize) < LOG_BLOCK_BYTES / 2 => blocks.pop(),
         Some(_) | None => None,

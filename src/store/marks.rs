@@ -51,25 +51,25 @@ pub enum MarksError {
 
 /// Format 1, from releases without purging.
 #[derive(Serialize, Deserialize)]
-struct MarksBefore {
+struct MarksV1 {
     adopted: u64,
     synced: BTreeMap<PartitionId, u64>,
     starts: u64,
     missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
 }
 
-const VERSION_BEFORE: u8 = 1;
+const VERSION_1: u8 = 1;
 
 fn unseal(bytes: &[u8]) -> Option<Marks> {
     if let Ok(marks) = codec::unseal(VERSION, CONTEXT, bytes) {
         return Some(marks);
     }
-    let MarksBefore {
+    let MarksV1 {
         adopted,
         synced,
         starts,
         missed,
-    } = codec::unseal(VERSION_BEFORE, CONTEXT, bytes).ok()?;
+    } = codec::unseal(VERSION_1, CONTEXT, bytes).ok()?;
     Some(Marks {
         adopted,
         synced,
@@ -82,7 +82,7 @@ fn unseal(bytes: &[u8]) -> Option<Marks> {
 pub struct MarksFile {
     dir: PathBuf,
     marks: Mutex<Marks>,
-    /// One writer at a time.
+    /// Serializes changes, so that `marks` need not be locked while the file is written.
     writing: Mutex<()>,
 }
 
@@ -118,21 +118,22 @@ impl MarksFile {
         self.marks.lock()
     }
 
-    /// `look` sees only durable marks.
-    pub fn read<T>(&self, look: impl FnOnce(&Marks) -> T) -> T {
-        look(&self.lock())
+    /// Passes the marks to `inspect`, which sees only durable ones.
+    pub fn read<T>(&self, inspect: impl FnOnce(&Marks) -> T) -> T {
+        inspect(&self.lock())
     }
 
     /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the
     /// marks are unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
-        let _turn = self.writing.lock();
+        let _guard = self.writing.lock();
         let before = self.lock().clone();
         let mut next = before.clone();
         change(&mut next);
         if next == before {
             return Ok(());
         }
+
         self.write(&codec::seal(VERSION, CONTEXT, &next))
             .map_err(|source| {
                 let path = self.dir.join(NAME);
@@ -156,7 +157,7 @@ impl MarksFile {
 mod tests {
     use std::fs;
 
-    use super::{CONTEXT, Marks, MarksBefore, MarksError, MarksFile, NAME, VERSION_BEFORE};
+    use super::{CONTEXT, Marks, MarksError, MarksFile, MarksV1, NAME, VERSION_1};
     use ringfort_base::codec;
     use ringfort_base::id::{NodeId, PartitionId};
 
@@ -165,7 +166,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let synced = [(PartitionId(3), 5)].into();
         let missed = [(NodeId(2), [PartitionId(9)].into())].into();
-        let before = MarksBefore {
+        let before = MarksV1 {
             adopted: 7,
             synced,
             starts: 2,
@@ -173,10 +174,10 @@ mod tests {
         };
         fs::write(
             dir.path().join(NAME),
-            codec::seal(VERSION_BEFORE, CONTEXT, &before),
+            codec::seal(VERSION_1, CONTEXT, &before),
         )
         .unwrap();
-        let MarksBefore {
+        let MarksV1 {
             adopted,
             synced,
             starts,

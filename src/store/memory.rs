@@ -28,7 +28,7 @@ const CONTEXT: &[u8] = b"memory";
 
 /// One journal of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Own {
+pub struct JournalState {
     /// A random id that changes when a loss has been refilled.
     pub journal: u64,
     /// The last durable group at the start of the first run that could not confirm it. `None` if
@@ -46,9 +46,9 @@ pub struct Loss {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
-    pub data: Own,
-    pub control: Own,
+pub struct DurabilityState {
+    pub data: JournalState,
+    pub control: JournalState,
     /// A loss that still needs a refill.
     pub loss: Option<Loss>,
     /// The node has lost votes or entries of the control group.
@@ -59,15 +59,15 @@ pub struct Known {
 
 pub struct MemoryFile {
     path: PathBuf,
-    known: Mutex<Known>,
+    known: Mutex<DurabilityState>,
     /// Serializes writers and holds the last written state.
-    writing: Mutex<Option<Known>>,
+    writing: Mutex<Option<DurabilityState>>,
     is_loss_accepted: AtomicBool,
 }
 
-/// What a stopped node has recorded. Changes nothing. Without a valid file, the node's next start
-/// asks its peers.
-pub fn read(dir: &Path) -> io::Result<Option<Known>> {
+/// Reads the state that a stopped node has recorded, and changes nothing. Without a valid file, the
+/// node's next start asks its peers.
+pub fn read(dir: &Path) -> io::Result<Option<DurabilityState>> {
     match fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -76,7 +76,7 @@ pub fn read(dir: &Path) -> io::Result<Option<Known>> {
 }
 
 impl MemoryFile {
-    /// Also returns the new name of a damaged file that was set aside.
+    /// Opens the state. Also returns the new name of a damaged file that was set aside.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
         let path = dir.join(NAME);
         let (found, aside) = match fs::read(&path) {
@@ -87,15 +87,16 @@ impl MemoryFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
             Err(error) => return Err(error),
         };
+
         let own = || {
-            Ok::<_, io::Error>(Own {
+            Ok::<_, io::Error>(JournalState {
                 journal: rng::nonzero_u64()?,
                 doubt: None,
             })
         };
         let known = match &found {
-            Some(known) => Known::clone(known),
-            None => Known {
+            Some(known) => DurabilityState::clone(known),
+            None => DurabilityState {
                 data: own()?,
                 control: own()?,
                 loss: None,
@@ -103,6 +104,7 @@ impl MemoryFile {
                 others: Memory::default(),
             },
         };
+
         let is_loss_accepted = dir.join(LOSS_ACCEPTED).try_exists()?.into();
         Ok((
             Self {
@@ -115,7 +117,7 @@ impl MemoryFile {
         ))
     }
 
-    /// Holds until the recorded loss is refilled. Blocks.
+    /// Lets the refill end with incomplete sources. This lasts until the loss is refilled. Blocks.
     pub fn accept_loss(&self) -> io::Result<()> {
         data_dir::write_whole(&self.path.with_file_name(LOSS_ACCEPTED), &[])?;
         self.is_loss_accepted.store(true, Ordering::Relaxed);
@@ -126,22 +128,22 @@ impl MemoryFile {
         self.is_loss_accepted.load(Ordering::Relaxed)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, DurabilityState> {
         self.known.lock()
     }
 
-    /// The reports of peers may not be durable yet.
-    pub fn read<T>(&self, look: impl FnOnce(&Known) -> T) -> T {
-        look(&self.lock())
+    /// Passes the state to `inspect`. The reports of peers in it may not be durable yet.
+    pub fn read<T>(&self, inspect: impl FnOnce(&DurabilityState) -> T) -> T {
+        inspect(&self.lock())
     }
 
-    /// Records a peer's report in memory. See [`Memory::hear`].
-    pub fn hear(&self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
-        self.lock().others.hear(node, said)
+    /// Records a peer's report in memory. See [`Memory`].
+    pub fn record_report(&self, node: NodeId, positions: DurablePositions) -> Option<Remembered> {
+        self.lock().others.record_report(node, positions)
     }
 
     /// Applies a change durably. Blocks. After an error the change is only in memory.
-    pub fn change(&self, change: impl FnOnce(&mut Known)) -> io::Result<()> {
+    pub fn change(&self, change: impl FnOnce(&mut DurabilityState)) -> io::Result<()> {
         change(&mut self.lock());
         self.write()
     }
@@ -175,7 +177,7 @@ impl MemoryFile {
 mod tests {
     use std::fs;
 
-    use super::{Known, MemoryFile, NAME};
+    use super::{DurabilityState, MemoryFile, NAME};
     use ringfort_base::id::NodeId;
     use ringfort_proto::cluster::durability::{DurablePositions, Reach};
 
@@ -191,20 +193,20 @@ mod tests {
             opened: 2,
             group: 3,
         };
-        let said = DurablePositions {
+        let positions = DurablePositions {
             start: 1,
             data: Some(reach),
             control: None,
         };
-        assert_eq!(memory.hear(NodeId(2), said), None);
+        assert_eq!(memory.record_report(NodeId(2), positions), None);
         memory.write().unwrap();
-        let before = memory.read(Known::clone);
+        let before = memory.read(DurabilityState::clone);
         let (again, _) = MemoryFile::open(dir.path()).unwrap();
-        assert_eq!(again.read(Known::clone), before);
+        assert_eq!(again.read(DurabilityState::clone), before);
         assert_eq!(
             again.read(|known| (
                 known.data.journal,
-                known.others.of(NodeId(2)).data.map(|said| said.reach)
+                known.others.of(NodeId(2)).data.map(|report| report.reach)
             )),
             (own.0, Some(reach))
         );

@@ -55,7 +55,7 @@ mod tests;
 /// After any error but `Unknown`, nothing was stored.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The damaged value is neither served nor overwritten.
+    /// The stored value is damaged. It is neither served nor overwritten.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt { detail: String },
     #[error("too many writes are under way; nothing was stored")]
@@ -70,7 +70,7 @@ pub enum StoreError {
     BelowFloor,
     #[error("the disk is full; nothing was stored")]
     NoSpace,
-    /// The next start would not find the write.
+    /// The store's files are gone, so the next start would not find the write.
     #[error("the files of this node were removed or renamed while it runs; nothing was stored")]
     Adrift,
     #[error("the node is stopping; nothing was stored")]
@@ -82,8 +82,8 @@ pub enum StoreError {
     Unknown,
 }
 
-/// For a scan that must get past a damaged object. The store has reported the damage, and the other
-/// replicas process that key. Any other failure stays an error.
+/// Treats a damaged object as absent, for a scan that must get past it. The store has reported the
+/// damage, and the other replicas process that key. Any other failure stays an error.
 pub fn skip_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
     if matches!(read, Err(StoreError::Corrupt { .. })) {
         Ok(None)
@@ -117,16 +117,16 @@ impl From<NotSubmitted> for StoreError {
 #[derive(Debug)]
 #[must_use = "the write is durable only when this says so"]
 pub struct Pending {
-    own: oneshot::Receiver<Result<(), NotCommitted>>,
-    /// The ack of its change log entry, which goes into the journal first.
+    record_ack: oneshot::Receiver<Result<(), NotCommitted>>,
+    /// The ack of the write's change log entry, which goes into the journal first.
     entry: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
     sealed: Option<RecordBytes>,
 }
 
 impl Pending {
-    fn of(own: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
+    fn of(record_ack: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
         Self {
-            own,
+            record_ack,
             entry: None,
             sealed: None,
         }
@@ -142,29 +142,31 @@ impl Pending {
 
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
     pub async fn durable(self) -> Result<(), StoreError> {
-        let own = self.own.await.ok();
+        let record_ack = self.record_ack.await.ok();
         let entry = if let Some(entry) = self.entry {
             entry.await.ok()
         } else {
-            own
+            record_ack
         };
-        committed(own, entry)
+        combine_acks(record_ack, entry)
     }
 
     pub fn durable_blocking(self) -> Result<(), StoreError> {
-        let own = self.own.blocking_recv().ok();
-        committed(
-            own,
-            self.entry.map_or(own, |entry| entry.blocking_recv().ok()),
-        )
+        let record_ack = self.record_ack.blocking_recv().ok();
+        let entry = match self.entry {
+            Some(entry) => entry.blocking_recv().ok(),
+            None => record_ack,
+        };
+        combine_acks(record_ack, entry)
     }
 }
 
-fn committed(
-    own: Option<Result<(), NotCommitted>>,
+/// Combines the acks of a record and its change log entry. `None` is an ack that never arrived.
+fn combine_acks(
+    record_ack: Option<Result<(), NotCommitted>>,
     entry: Option<Result<(), NotCommitted>>,
 ) -> Result<(), StoreError> {
-    match (own, entry) {
+    match (record_ack, entry) {
         (Some(Ok(())), Some(Ok(()))) => Ok(()),
         (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => {
             Err(StoreError::NoSpace)
@@ -176,17 +178,17 @@ fn committed(
 /// The node that created a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    Here,
-    /// Another node, which read it at this floor.
-    Elsewhere(u64),
+    Local,
+    /// Another node created the change, and read its data at this purge floor.
+    Remote(u64),
 }
 
 impl Origin {
     /// A merge may exceed the write limit, because each owner has already accepted its own part.
     fn record_bytes_max(self) -> usize {
         match self {
-            Self::Here => RECORD_BYTES_MAX,
-            Self::Elsewhere(_) => MERGED_BYTES_MAX,
+            Self::Local => RECORD_BYTES_MAX,
+            Self::Remote(_) => MERGED_BYTES_MAX,
         }
     }
 }
@@ -206,31 +208,31 @@ pub enum Decision<T> {
     Log(Box<(IndexKey, Arc<Object>)>, Option<Arc<Object>>, T),
     /// Drop the key, because this node no longer needs to hold it.
     Remove(T),
-    /// Change nothing.
+    /// Leave the key unchanged.
     Leave(T),
     /// Change nothing, but wait until the current version is durable.
     Confirm(T),
 }
 
 /// A version of a key that the index does not have yet.
-struct Entry {
+struct OverlayEntry {
     sequence: Sequence,
-    /// Sealed, or `None` for a removal.
+    /// The sealed object, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// Known only if it replaced the version in the index. A version in the overlay may yet be
-    /// refused or skipped.
+    /// What the index holds for the key. It is known only if this version directly replaces the one
+    /// in the index, because a version in the overlay may still be refused or skipped.
     before: Before,
-    /// What it counts toward the limit of the overlay.
+    /// The bytes that this version counts toward the limit of the overlay.
     charged_bytes: usize,
 }
 
 #[derive(Default)]
 struct Partition {
-    overlay: HashMap<IndexKey, SmallVec<Entry, 1>, ahash::RandomState>,
+    overlay: HashMap<IndexKey, SmallVec<OverlayEntry, 1>, ahash::RandomState>,
     recent: Recent,
     /// Counts changes to the index, so that a reader does not cache a stale value.
     applied: u64,
-    /// Dots minted by this actor in this partition.
+    /// The number of dots that this actor has minted in this partition.
     minted: u64,
     /// Data that another node read below this floor is refused: see `proto::cluster::purge`.
     floor: Floor,
@@ -242,9 +244,9 @@ struct Partition {
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
-    /// The partitions of the latest purges, the oldest first.
+    /// The partitions whose caches were enlarged for a purge, the oldest first.
     enlarged_caches: Mutex<Vec<PartitionId>>,
-    /// Before the index, whose directory holds its files.
+    /// This field is declared, and so dropped, before the index, whose directory holds its files.
     summaries: Summaries,
     index: I,
     gaps: Gaps,
@@ -254,9 +256,9 @@ struct Shared<I> {
     fields: Arc<fields::Fields>,
     /// The journal refused a write of this actor that another node may have received. The actor
     /// must stop writing, because its next version would claim to have seen that write.
-    burnt: AtomicBool,
+    is_actor_blocked: AtomicBool,
     /// The store's files are gone, so the next start would not find new writes.
-    adrift: AtomicBool,
+    are_files_missing: AtomicBool,
     is_short_of_space: AtomicBool,
 }
 
@@ -269,6 +271,7 @@ impl<I> Shared<I> {
         partition.lock()
     }
 
+    /// Empties a partition's cache, and keeps reads in progress from refilling it with old values.
     fn forget_recent(&self, partition: PartitionId) {
         let mut partition = self.lock(partition);
         partition.applied += 1;
@@ -276,15 +279,14 @@ impl<I> Shared<I> {
         partition.overlay.shrink_to_fit();
     }
 
-    /// What the index holds for a key that is in the overlay, if memory can tell.
+    /// What the index holds for a key that is in the overlay, if that is known without a disk read.
     fn before(&self, key: &IndexKey) -> Before {
         let partition = self.lock(key.partition());
-        if let Some(Entry {
-            before: known @ Before::Known(_),
-            ..
-        }) = partition.overlay.get(key).and_then(|it| it.first())
+        if let Some(entries) = partition.overlay.get(key)
+            && let Some(oldest) = entries.first()
+            && matches!(oldest.before, Before::Known(_))
         {
-            return *known;
+            return oldest.before;
         }
 
         match partition
@@ -298,10 +300,11 @@ impl<I> Shared<I> {
     }
 }
 
+/// The keys of all partitions that this node holds.
 pub struct Store<D: Disk, I: Index> {
     shared: Arc<Shared<I>>,
     journal: Arc<Journal<D>>,
-    /// That of the journal.
+    /// The disk that holds the journal.
     disk: Arc<D>,
     progress: Arc<follow::Progress>,
     actor: RwLock<Actor>,
@@ -318,19 +321,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
             .map_err(|_none| StoreError::Busy)?;
+
         let (ack, acked) = oneshot::channel();
         let [first, second] = record::encode_start(incarnation);
         self.journal
             .submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
         Pending::of(acked).durable().await?;
+
         self.actor.write().incarnation = incarnation;
-        self.shared.burnt.store(false, Ordering::Release);
+        self.shared.is_actor_blocked.store(false, Ordering::Release);
         Ok(())
     }
 
     /// Whether local writes are blocked until [`Self::renew`], because the journal refused one.
-    pub fn is_burnt(&self) -> bool {
-        self.shared.burnt.load(Ordering::Acquire)
+    pub fn is_actor_blocked(&self) -> bool {
+        self.shared.is_actor_blocked.load(Ordering::Acquire)
     }
 
     pub fn journal(&self) -> &Journal<D> {
@@ -357,14 +362,14 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Reports to the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
-        if !self
+        let was_short = self
             .shared
             .is_short_of_space
-            .swap(is_short, Ordering::Relaxed)
-            && is_short
-        {
+            .swap(is_short, Ordering::Relaxed);
+        if is_short && !was_short {
             self.progress.wake();
         }
+
         self.shared.index.set_short_of_space(is_short);
         self.shared.fields.set_short_of_space(is_short);
     }
@@ -376,7 +381,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        self.change(Origin::Here, key, decide)
+        self.change(Origin::Local, key, decide)
     }
 
     /// Like [`Self::update`], for a proposal that began at `floor`.
@@ -386,7 +391,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         floor: u64,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        self.change(Origin::Elsewhere(floor), key, decide)
+        self.change(Origin::Remote(floor), key, decide)
     }
 
     fn change<T>(
@@ -400,43 +405,41 @@ impl<D: Disk, I: Index> Store<D, I> {
             counter: partition.minted + 1,
             above: partition.purged,
         };
-        let (entry, record, answer) = match decide(old.as_ref(), next) {
-            Decision::Leave(answer) => return Ok((None, answer)),
-            Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
-            // Checked under the partition's lock: the flag is set before refused writes leave the
-            // overlay.
+
+        let (entry, record, output) = match decide(old.as_ref(), next) {
+            Decision::Leave(output) => return Ok((None, output)),
+            Decision::Confirm(output) => return Ok((self.confirm(&partition, key)?, output)),
+            // The flag is checked under the partition's lock, because it is set before refused
+            // writes leave the overlay.
             Decision::Store(..) | Decision::Log(..)
-                if origin == Origin::Here && self.is_burnt() =>
+                if origin == Origin::Local && self.is_actor_blocked() =>
             {
                 return Err(StoreError::NoSpace);
             }
-            Decision::Store(object, answer) => (None, record::encode(key, &object), answer),
-            Decision::Log(entry, Some(object), answer) => {
-                (Some(*entry), record::encode(key, &object), answer)
+            Decision::Store(object, output) => (None, record::encode(key, &object), output),
+            Decision::Log(entry, Some(object), output) => {
+                (Some(*entry), record::encode(key, &object), output)
             }
-            Decision::Log(entry, None, answer) => {
+            Decision::Log(entry, None, output) => {
                 let record = record::encode(&entry.0, &entry.1);
-                return Ok((
-                    Some(self.submit(&mut partition, origin, None, &entry.0, None, record)?),
-                    answer,
-                ));
+                let pending = self.submit(&mut partition, origin, None, &entry.0, None, record)?;
+                return Ok((Some(pending), output));
             }
-            Decision::Remove(answer) => {
+            Decision::Remove(output) => {
                 partition.floor.enforce();
-                (None, record::encode_removal(key).into(), answer)
+                (None, record::encode_removal(key).into(), output)
             }
         };
-        Ok((
-            Some(self.submit(
-                &mut partition,
-                origin,
-                entry,
-                key,
-                Some(old.as_ref()),
-                record,
-            )?),
-            answer,
-        ))
+
+        let pending = self.submit(
+            &mut partition,
+            origin,
+            entry,
+            key,
+            Some(old.as_ref()),
+            record,
+        )?;
+        Ok((Some(pending), output))
     }
 
     /// Locks a key's partition, and reads the newest object.
@@ -447,18 +450,21 @@ impl<D: Disk, I: Index> Store<D, I> {
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
         // This also refuses to confirm existing data, which the caller would count as a replica.
         self.check_open()?;
+
         let partition = self.shared.lock(key.partition());
         let old = self.newest_in(&partition, key)?;
-        if let Origin::Elsewhere(floor) = origin
+        if let Origin::Remote(floor) = origin
             && partition.floor.refuses(floor, old.is_some())
         {
             return Err(StoreError::BelowFloor);
         }
+
         Ok((partition, old))
     }
 
+    /// Fails if the store accepts no writes now, because its files are gone or the overlay is full.
     fn check_open(&self) -> Result<(), StoreError> {
-        if self.shared.adrift.load(Ordering::Relaxed) {
+        if self.shared.are_files_missing.load(Ordering::Relaxed) {
             return Err(StoreError::Adrift);
         }
         if self.overlay_bytes() > OVERLAY_BYTES_MAX {
@@ -483,6 +489,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         if record.len() > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: record.len() });
         }
+
         let charged_bytes = self.shared.fields.charge(key, &record);
         let mut bytes = charged_bytes;
         let (ack, acked) = oneshot::channel();
@@ -490,25 +497,33 @@ impl<D: Disk, I: Index> Store<D, I> {
             sealed: object.clone(),
             ..Pending::of(acked)
         };
+
         let sequence = if let Some((key, entry)) = entry {
             let first = record::encode(&key, &entry);
             let object = record::object_in(&first);
-            let (first_ack, first_acked) = oneshot::channel();
-            let first_bytes = first.len();
-            (bytes, pending.entry) = (bytes + first_bytes, Some(first_acked));
+            let (entry_ack, entry_acked) = oneshot::channel();
+            let entry_bytes = first.len();
+            bytes += entry_bytes;
+            pending.entry = Some(entry_acked);
+
             let last = self
                 .journal
-                .submit_all([(first, first_ack), (record, ack)])?;
-            partition.overlay.entry(key).or_default().push(Entry {
-                sequence: last - 1,
-                object,
-                before: Before::Unknown,
-                charged_bytes: first_bytes,
-            });
+                .submit_all([(first, entry_ack), (record, ack)])?;
+            partition
+                .overlay
+                .entry(key)
+                .or_default()
+                .push(OverlayEntry {
+                    sequence: last - 1,
+                    object,
+                    before: Before::Unknown,
+                    charged_bytes: entry_bytes,
+                });
             last
         } else {
             self.journal.submit(record, ack)?
         };
+
         partition.minted += 1;
         self.shared
             .overlay_bytes
@@ -519,7 +534,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(old) if entries.is_empty() => Before::Known(old.map(Footprint::of)),
             Some(_) | None => Before::Unknown,
         };
-        entries.push(Entry {
+        entries.push(OverlayEntry {
             sequence,
             object,
             before,
@@ -532,7 +547,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
         self.submit(
             &mut self.shared.lock(key.partition()),
-            Origin::Here,
+            Origin::Local,
             None,
             key,
             None,
@@ -590,6 +605,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         if newest.is_none_or(|entry| entry.sequence <= self.journal.durable()) {
             return Ok(None);
         }
+
         let (ack, acked) = oneshot::channel();
         self.journal.submit(record::encode_barrier(), ack)?;
         Ok(Some(Pending::of(acked)))
@@ -618,6 +634,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
             let _full_or_poisoned = acked.blocking_recv();
         }
+
         self.progress.close();
         self.journal.close();
     }
@@ -630,7 +647,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         let shared = Arc::clone(&self.shared);
         drop(self);
 
-        // The threads hold the index a moment longer.
+        // The background threads keep the index open for a moment after they have finished their
+        // work.
         while Arc::strong_count(&shared) > 1 {
             std::thread::park_timeout(POLL);
         }

@@ -1,7 +1,7 @@
-//! Repairs the store of a stopped node. Each repair first finds out what is lost, so that the
-//! caller can record that before anything changes. It writes no index itself: objects go through a
-//! journal and the ordinary replay, so that the summaries and the field indexes follow. Each can be
-//! interrupted and repeated.
+//! Repairs the store of a stopped node. Each repair first determines what is lost, so that the
+//! caller can record that before anything changes. A repair writes no objects to the index itself.
+//! They go through a journal and the ordinary replay, so that the summaries and the field indexes
+//! follow. Each repair can be interrupted and repeated.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::partition::fields::indexer;
 use crate::partition::open::{self, DiskStore, OpenError, Owner};
 use crate::partition::record::{self, Record};
 use crate::partition::salvage::JournalTail;
-use crate::partition::summaries::scrub::Outcome;
+use crate::partition::summaries::scrub::ScrubOutcome;
 use crate::partition::summaries::{self, footprint};
 use crate::partition::{Pending, StoreError, replay};
 use ringfort_base::id::PartitionId;
@@ -39,7 +39,7 @@ pub enum RepairError {
     Store(#[from] StoreError),
 }
 
-/// Begins an empty index if no table of the old one is left. Returns whether it did.
+/// Creates an empty index if no table of the old one is left. Returns whether it did.
 pub fn replace_missing_index(journal: &Path, index: &Path) -> Result<bool, OpenError> {
     match directory::open(index, open::checkpoint_of(journal)) {
         Ok(_) => Ok(false),
@@ -75,9 +75,9 @@ pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, Ope
     Ok(stored)
 }
 
-/// How an index fits its journal.
+/// How the position of an index relates to that of its journal.
 #[derive(Debug)]
-pub enum Fit {
+pub enum IndexFit {
     Current,
     /// The index lacks groups that the journal no longer has.
     IndexIsOlder,
@@ -91,34 +91,38 @@ pub fn compare_positions(
     index: &Path,
     examined: &Examined,
     last_group: u64,
-) -> Result<Fit, IndexError> {
-    let (
-        Examined::Intact {
-            position,
-            last_change,
-        },
-        Some(checkpoint),
-    ) = (examined, open::checkpoint_of(journal))
+) -> Result<IndexFit, IndexError> {
+    let checkpoint = open::checkpoint_of(journal);
+    let Examined::Intact {
+        position,
+        last_change,
+    } = examined
     else {
-        return Ok(Fit::Current);
+        return Ok(IndexFit::Current);
     };
+    let Some(checkpoint) = checkpoint else {
+        return Ok(IndexFit::Current);
+    };
+
     let recorded = position.map(|position| position.next_group);
     if let Err(error) = replay::check_reaches(last_group, recorded.unwrap_or(0)) {
-        return Ok(Fit::JournalIsOlder(error));
+        return Ok(IndexFit::JournalIsOlder(error));
     }
 
     let next_group =
         summaries::exact_position(&index.join(directory::DB), *last_change)?.or(recorded);
-    let Some(first) = next_group.filter(|next_group| replay::is_behind(*next_group, checkpoint))
-    else {
-        return Ok(Fit::Current);
+    let first = match next_group {
+        Some(next_group) if replay::is_behind(next_group, checkpoint) => next_group,
+        Some(_) | None => return Ok(IndexFit::Current),
     };
+
+    // The index is behind the checkpoint, but the journal may still have the groups between them.
     let tail = JournalTail::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint)?;
-    Ok(if tail.groups_from(first).is_some() {
-        Fit::Current
+    if tail.groups_from(first).is_some() {
+        Ok(IndexFit::Current)
     } else {
-        Fit::IndexIsOlder
-    })
+        Ok(IndexFit::IndexIsOlder)
+    }
 }
 
 /// What the index has lost, after everything readable was salvaged.
@@ -153,7 +157,7 @@ impl LostKeys {
         }
     }
 
-    /// Gives the lost keys up: they become absent, or keep the older values that are left. Blocks.
+    /// Accepts the loss: the keys become absent, or keep the older values that are left. Blocks.
     pub fn accept(self, index: &Path) -> Result<(), RepairError> {
         let Self {
             store,
@@ -176,7 +180,7 @@ impl LostKeys {
 
 fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
     for partition in PartitionId::all() {
-        while store.scrub_page(partition, &|_| false)?.0 == Outcome::Unfinished {}
+        while store.scrub_page(partition, &|_| false)?.0 == ScrubOutcome::Unfinished {}
     }
 
     let mut damaged = Vec::new();
@@ -194,7 +198,7 @@ fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
 }
 
 fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
-    /// Well below what the journal queues.
+    /// A page stays well below the limit of the journal's queue.
     const PAGE_KEYS: usize = 500;
 
     for page in keys.chunks(PAGE_KEYS) {
@@ -226,7 +230,7 @@ fn advance_position(
     checkpoint: Option<u64>,
     next_group: u64,
 ) -> Result<(), IndexError> {
-    /// It writes one entry.
+    /// The flush writes only one entry.
     const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
     let index = directory::open(dir, checkpoint)?.index;

@@ -11,19 +11,19 @@ use crate::index::fjall::CURRENT;
 use crate::marks;
 use crate::partition::files::Needed;
 
-/// Relative to the data directory. The index is not listed because it may be rebuilt.
+/// The paths are relative to the data directory. The index is omitted because it may be rebuilt.
 const WATCHED: [&str; 3] = ["", JOURNAL, "identity"];
 const JOURNAL: &str = "journal";
 
 /// The identities of the watched directories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roots(Vec<(&'static str, Who)>);
+pub struct Roots(Vec<(&'static str, FileId)>);
 
 /// Device and inode number.
-type Who = (u64, u64);
+type FileId = (u64, u64);
 
-fn who(path: &Path) -> io::Result<Who> {
-    std::fs::metadata(path).map(|there| (there.dev(), there.ino()))
+fn file_id(path: &Path) -> io::Result<FileId> {
+    std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 impl Roots {
@@ -32,7 +32,7 @@ impl Roots {
         Self(
             WATCHED
                 .into_iter()
-                .filter_map(|name| Some((name, who(&data.join(name)).ok()?)))
+                .filter_map(|name| Some((name, file_id(&data.join(name)).ok()?)))
                 .collect(),
         )
     }
@@ -40,16 +40,17 @@ impl Roots {
     /// The first directory that is missing or was replaced. One that cannot be checked counts as
     /// present. A missing journal is left to [`Files`], because a start recovers it like its files.
     pub fn gone(&self, data: &Path) -> Option<PathBuf> {
-        let is_gone = |(name, was): &(&'static str, Who)| {
+        for (name, recorded) in &self.0 {
             let path = data.join(name);
-            match who(&path) {
-                Ok(now) => (now != *was).then_some(path),
-                Err(error) => {
-                    (error.kind() == io::ErrorKind::NotFound && *name != JOURNAL).then_some(path)
-                }
+            let is_gone = match file_id(&path) {
+                Ok(current) => current != *recorded,
+                Err(error) => error.kind() == io::ErrorKind::NotFound && *name != JOURNAL,
+            };
+            if is_gone {
+                return Some(path);
             }
-        };
-        self.0.iter().find_map(is_gone)
+        }
+        None
     }
 }
 
@@ -58,23 +59,24 @@ const RENEWED: [&str; 2] = [marks::NAME, CURRENT];
 
 /// A file that the next start will not find.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taken {
+pub enum LostFile {
     Journal(PathBuf),
     Index(PathBuf),
 }
 
 /// The identity of each needed file when it was first seen.
 #[derive(Debug, Default)]
-pub struct Files(BTreeMap<PathBuf, Who>);
+pub struct Files(BTreeMap<PathBuf, FileId>);
 
 impl Files {
     /// The first needed file that is missing or was replaced. It must be `needed` both before and
     /// after the check, which excludes files that the node removes itself. One that cannot be
     /// checked counts as present.
-    pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<Taken> {
+    pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<LostFile> {
         let before = needed();
         self.0
             .retain(|path, _| before.journal.contains(path) || before.index.contains(path));
+
         let mut journal = before.journal;
         let mut index = before.index;
         journal.retain(|path| self.is_taken(path));
@@ -82,24 +84,18 @@ impl Files {
         if journal.is_empty() && index.is_empty() {
             return None;
         }
+
         let after = needed();
-        let of_journal = journal
-            .intersection(&after.journal)
-            .next()
-            .cloned()
-            .map(Taken::Journal);
-        of_journal.or_else(|| {
-            index
-                .intersection(&after.index)
-                .next()
-                .cloned()
-                .map(Taken::Index)
-        })
+        if let Some(path) = journal.intersection(&after.journal).next() {
+            return Some(LostFile::Journal(path.clone()));
+        }
+        let path = index.intersection(&after.index).next()?;
+        Some(LostFile::Index(path.clone()))
     }
 
     fn is_taken(&mut self, path: &Path) -> bool {
         let is_renewed = RENEWED.iter().any(|name| path.ends_with(name));
-        match who(path) {
+        match file_id(path) {
             Ok(now) => *self.0.entry(path.to_owned()).or_insert(now) != now && !is_renewed,
             Err(error) => {
                 error.kind() == io::ErrorKind::NotFound
@@ -114,7 +110,7 @@ mod tests {
     use std::cell::Cell;
     use std::path::PathBuf;
 
-    use super::{Files, Roots, Taken};
+    use super::{Files, LostFile, Roots};
     use crate::partition::files::Needed;
 
     #[test]
@@ -139,19 +135,19 @@ mod tests {
         std::fs::remove_file(path("2")).unwrap();
         assert_eq!(
             files.taken(|| of(&["1", "marks"], &["2"])),
-            Some(Taken::Index(path("2")))
+            Some(LostFile::Index(path("2")))
         );
         // The node itself removed the file between the two calls.
-        let looks = Cell::new(0);
+        let calls = Cell::new(0);
         let purged = || {
-            looks.set(looks.get() + 1);
-            if looks.get() == 1 {
+            calls.set(calls.get() + 1);
+            if calls.get() == 1 {
                 of(&["1"], &["2"])
             } else {
                 of(&["1"], &[])
             }
         };
-        assert_eq!((files.taken(purged), looks.get()), (None, 2));
+        assert_eq!((files.taken(purged), calls.get()), (None, 2));
         // A replaced file counts as taken, unless it is one of `RENEWED`.
         for name in ["1", "marks"] {
             std::fs::write(path("new"), "x").unwrap();
@@ -167,12 +163,12 @@ mod tests {
         std::fs::rename(path("new"), path("1")).unwrap();
         assert_eq!(
             files.taken(|| of(&["1", "marks"], &[])),
-            Some(Taken::Journal(path("1")))
+            Some(LostFile::Journal(path("1")))
         );
         std::fs::remove_file(path("marks")).unwrap();
         assert_eq!(
             files.taken(|| of(&["marks", "current"], &[])),
-            Some(Taken::Journal(path("marks"))),
+            Some(LostFile::Journal(path("marks"))),
             "none was never there"
         );
     }

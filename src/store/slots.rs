@@ -19,7 +19,7 @@ pub mod launcher;
 /// Starts allowed on probation. A machine may lose power during one, but not during each.
 const STARTS_MAX: u32 = 2;
 /// How long an unreferenced release is kept.
-const NEW: Duration = Duration::from_secs(600);
+const UNREFERENCED_RETENTION: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -62,12 +62,12 @@ pub enum Choice {
 impl Slots {
     /// An unreadable file gives the default, so the installed program runs.
     pub fn read(data: &Path) -> Self {
-        let bytes = fs::read(state_of(data)).unwrap_or_default();
+        let bytes = fs::read(state_path(data)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     pub fn write(&self, data: &Path) -> io::Result<()> {
-        data_dir::write_whole(&state_of(data), &serde_json::to_vec(self)?)
+        data_dir::write_whole(&state_path(data), &serde_json::to_vec(self)?)
     }
 
     /// Chooses what to start, and counts a start on probation. `installed` is the release of the
@@ -87,11 +87,11 @@ impl Slots {
             }
             None => {}
         }
-        let newer = self
-            .current
-            .as_ref()
-            .filter(|current| release::is_newer(current, installed));
-        newer.map_or(Choice::Installed, |current| Choice::Slot(current.clone()))
+
+        match &self.current {
+            Some(current) if release::is_newer(current, installed) => Choice::Slot(current.clone()),
+            Some(_) | None => Choice::Installed,
+        }
     }
 
     /// Makes the release on probation the current one.
@@ -121,43 +121,46 @@ impl Slots {
 }
 
 /// The release that this machine can roll back to on its own.
-pub fn way_back(data: &Path) -> Option<String> {
+pub fn rollback_release(data: &Path) -> Option<String> {
     let Slots {
         current,
         previous,
         trial,
         ..
     } = Slots::read(data);
+    let previous = previous?;
+    if current.is_none() || trial.is_some() {
+        return None;
+    }
+
     // The format level may have risen just before the worker could record that the update is
     // finished.
-    let reads_the_data =
-        |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
-    previous
-        .filter(|_| current.is_some() && trial.is_none())
-        .filter(reads_the_data)
+    let can_read_data = Level::of(&previous) >= identity::level(&data.join("identity"));
+    can_read_data.then_some(previous)
 }
 
 /// Makes the previous release the one that starts next, and returns it. Returns `None` if there is
 /// none to roll back to.
 pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
-    let Some(previous) = way_back(data) else {
+    let Some(previous) = rollback_release(data) else {
         return Ok(None);
     };
+
     let mut slots = Slots::read(data);
-    let Some(left) = slots.current.replace(previous.clone()) else {
+    let Some(abandoned) = slots.current.replace(previous.clone()) else {
         return Ok(None);
     };
-    (slots.refused, slots.previous) = (
-        Some(Refused {
-            release: left,
-            reason: reason.to_owned(),
-        }),
-        None,
-    );
-    slots.write(data).map(|()| Some(previous))
+    slots.refused = Some(Refused {
+        release: abandoned,
+        reason: reason.to_owned(),
+    });
+    slots.previous = None;
+
+    slots.write(data)?;
+    Ok(Some(previous))
 }
 
-fn state_of(data: &Path) -> PathBuf {
+fn state_path(data: &Path) -> PathBuf {
     data.join("slots/state.json")
 }
 
@@ -177,7 +180,8 @@ pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
             .metadata()?
             .modified()?
             .elapsed()
-            .is_ok_and(|age| age < NEW);
+            .is_ok_and(|age| age < UNREFERENCED_RETENTION);
+
         if entry.file_type()?.is_dir()
             && !is_new
             && !releases.iter().any(|release| entry.file_name() == *release)

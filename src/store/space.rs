@@ -10,7 +10,7 @@ const FILES_RESERVE: u64 = 512;
 /// The index stops checkpointing below this many free inodes, because a checkpoint creates some
 /// tables and a list. This is lower than the reserve because a checkpoint also frees old journal
 /// segments.
-const PROOF_FILES: u64 = 32;
+const CHECKPOINT_FILES: u64 = 32;
 
 /// Space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,12 +43,13 @@ impl Space {
     }
 
     /// Whether there are enough inodes for an index checkpoint.
-    pub fn has_files_for_a_proof(&self) -> bool {
-        self.files.is_none_or(|files| files.free >= PROOF_FILES)
+    pub fn has_files_for_checkpoint(&self) -> bool {
+        self.files
+            .is_none_or(|files| files.free >= CHECKPOINT_FILES)
     }
 }
 
-pub fn look(path: &Path) -> io::Result<Space> {
+pub fn measure(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     // A file system that allocates inodes on demand, such as btrfs, reports 0 of 0.
@@ -65,7 +66,7 @@ pub fn look(path: &Path) -> io::Result<Space> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FILES_RESERVE, Files, PROOF_FILES, Space};
+    use super::{CHECKPOINT_FILES, FILES_RESERVE, Files, Space};
 
     #[test]
     fn too_few_files_are_as_bad_as_too_few_bytes_and_no_limit_is_none() {
@@ -86,10 +87,10 @@ mod tests {
             "a small file system has fewer from the start"
         );
         assert!(space(9, Some((9, 100))).is_short(9));
-        assert!(!space(9, Some((PROOF_FILES - 1, many))).has_files_for_a_proof());
+        assert!(!space(9, Some((CHECKPOINT_FILES - 1, many))).has_files_for_checkpoint());
         assert!(
-            space(9, Some((PROOF_FILES, many))).has_files_for_a_proof()
-                && space(9, None).has_files_for_a_proof()
+            space(9, Some((CHECKPOINT_FILES, many))).has_files_for_checkpoint()
+                && space(9, None).has_files_for_checkpoint()
         );
     }
 }

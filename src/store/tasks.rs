@@ -17,8 +17,8 @@ const CONTEXT: &[u8] = b"local tasks";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
-    /// The revision of the cluster's tasks that they follow. After a start, the control state may
-    /// be older for a moment.
+    /// The revision of the cluster's tasks that the local tasks follow. After a start, the control
+    /// state may be older for a moment.
     pub followed: u64,
 }
 

@@ -116,7 +116,7 @@ impl Exports {
         let name = name.to_owned();
         worker::feed("export", to.clone(), async move {
             while let Some(bytes) = chunk {
-                drill::meet_feed();
+                drill::maybe_panic_in_feed();
                 if to.send(Ok(bytes)).await.is_err() {
                     return;
                 }

@@ -240,7 +240,7 @@ impl Imports {
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
-        let file = self.disk.take_in(body).await;
+        let file = self.disk.spool_to_file(body).await;
         // Check access before the upload's result, because revoked access may be why the upload was
         // aborted.
         self.control.recheck_access(caller)?;

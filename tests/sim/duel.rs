@@ -21,7 +21,7 @@ use ringfort_proto::kv::object::{Action, Condition, Memory, Object, Stamp};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, etag};
+use ringfort_proto::kv::strong::operation::{OpRetention, Operation, Outcome, Request, etag};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
@@ -442,7 +442,7 @@ impl Duel {
                     let owner = &mut self.owners[at];
                     let memory = Memory {
                         now_ms: now,
-                        just_begun: false,
+                        has_just_started: false,
                     };
                     let dot = Dot {
                         actor: Actor {
@@ -451,7 +451,7 @@ impl Duel {
                         },
                         counter: self.dots,
                     };
-                    let keeping = Keeping {
+                    let keeping = OpRetention {
                         memory,
                         proposal_ms: self.weather.think,
                         name_ms: 0,

@@ -342,7 +342,7 @@ impl Node {
         let just_begun = io.now_ms() - self.started_ms < grace_ms;
         Memory {
             now_ms: self.steady_ms(io),
-            just_begun,
+            has_just_started: just_begun,
         }
     }
 

@@ -12,7 +12,7 @@ use self::model::{Change, History, Known};
 use self::site::{Entry, Site};
 use crate::rng::Rng;
 use ringfort_base::id::PartitionId;
-use ringfort_proto::change_log::pace::{Load, Pace};
+use ringfort_proto::change_log::pace::{BatchSizer, Load};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::site::exchange::{self, Floors, Frame, Parcel};
@@ -71,7 +71,7 @@ struct World<'c> {
     is_linked: bool,
     /// The receiver's floors, as each sender last heard them.
     floors: [Option<Floors>; 2],
-    paces: [Pace; 2],
+    paces: [BatchSizer; 2],
     etags: BTreeMap<(Name, String), Vec<String>>,
     counts: &'c mut Counts,
     trace: Vec<String>,
@@ -92,7 +92,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(),
         unreadable: [None; 2],
         is_linked: false,
         floors: [None, None],
-        paces: [Pace::CAUTIOUS; 2],
+        paces: [BatchSizer::CAUTIOUS; 2],
         etags: BTreeMap::new(),
         counts,
         trace: Vec::new(),

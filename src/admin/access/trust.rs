@@ -24,7 +24,7 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, answer};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, answer};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload};
@@ -296,9 +296,11 @@ impl TrustService {
     async fn fetch(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
         let (answers, _) = self
             .cluster
-            .ask_all::<Option<Secret>>(Question::NewAuthority(authority), ASK_WITHIN, async {
-                None
-            })
+            .ask_all::<Option<Secret>>(
+                Question::NewAuthority(authority),
+                DIAGNOSIS_TIMEOUT,
+                async { None },
+            )
             .await;
         let missing = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
         let found = answers

@@ -28,7 +28,7 @@ use ringfort_proto::control::update::{
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::WORKER_OF;
@@ -188,7 +188,7 @@ impl Updates {
             has_release,
             refused: refused.map(|refused| refused.reason.as_str()),
             is_well: self.cluster.is_serving()
-                && self.cluster.has_met()
+                && self.cluster.has_seen_majority()
                 && self.cluster.misses().is_empty(),
             others_are_well: away.is_empty() && is_synced(&state),
             down: &down,
@@ -459,7 +459,11 @@ impl Updates {
                 release: release.to_owned(),
                 offset,
             };
-            let piece = match self.cluster.diagnose(from, &request, ASK_WITHIN).await {
+            let piece = match self
+                .cluster
+                .diagnose(from, &request, DIAGNOSIS_TIMEOUT)
+                .await
+            {
                 Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
                 Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => {
                     return Ok(Copied::Missing);
@@ -582,7 +586,7 @@ mod tests {
             steady_ms: 0,
             wall_ms: now,
         });
-        clock.look(Reading {
+        clock.record_reading(Reading {
             boot: 2,
             steady_ms: 0,
             wall_ms: ahead,

@@ -12,7 +12,7 @@ use ringfort_proto::app::row::Json;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::error::NodeError;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -53,7 +53,10 @@ impl Objects {
             id: id.to_owned(),
         });
         let local = async { self.host.objects.last_failure(class, id) };
-        let (failures, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, local).await;
+        let (failures, unanswered) = self
+            .cluster
+            .ask_all(request, DIAGNOSIS_TIMEOUT, local)
+            .await;
         let timer_failure = row.failure.map(|it| ObjectFailure {
             at: time::rfc3339(it.at),
             error: it.error,

@@ -220,7 +220,7 @@ impl Backups {
                 }
             }
         };
-        tokio::try_join!(biased; feed, self.disk.take_in(body)).map(|((), file)| file)
+        tokio::try_join!(biased; feed, self.disk.spool_to_file(body)).map(|((), file)| file)
     }
 
     async fn request_chunk(

@@ -11,7 +11,7 @@ use super::{BackupName, S3Backups};
 use ringfort_base::units;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{Saved, Schedule};
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::settings::s3::S3Folder;
 
 /// The timeout for a request that only adds detail to a note. A console page waits for it.
@@ -91,7 +91,7 @@ impl S3Backups {
 
         let (lock, (nodes, _)) = tokio::join!(
             timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
-            cluster.ask_all(Question::S3Upload, ASK_WITHIN, async {
+            cluster.ask_all(Question::S3Upload, DIAGNOSIS_TIMEOUT, async {
                 self.announcement()
             }),
         );
@@ -124,8 +124,8 @@ fn displaced<'l>(
     new: Saved,
 ) -> Vec<&'l Object> {
     let visible = own.iter().filter(|(_, object)| !object.is_hidden);
-    let among_visible = schedule.pushed_out(visible.map(|(saved, _)| *saved).collect(), new);
-    let among_all = schedule.pushed_out(own.iter().map(|(saved, _)| *saved).collect(), new);
+    let among_visible = schedule.displaced_by(visible.map(|(saved, _)| *saved).collect(), new);
+    let among_all = schedule.displaced_by(own.iter().map(|(saved, _)| *saved).collect(), new);
 
     let is_displaced = |(saved, object): &&(Saved, &Object)| {
         if object.is_hidden {

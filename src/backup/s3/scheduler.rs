@@ -21,7 +21,7 @@ use crate::backup_io_error;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{ENCRYPTED, Saved, Schedule};
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
@@ -208,7 +208,7 @@ impl S3Backups {
         };
         let folder = own.folder;
         let (all, unreachable) = cluster
-            .ask_all(Question::S3Upload, ASK_WITHIN, async { own })
+            .ask_all(Question::S3Upload, DIAGNOSIS_TIMEOUT, async { own })
             .await;
         history
             .peer_uploaded_at

@@ -22,7 +22,7 @@ use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
-use ringfort_proto::change_log::pace::{Load, Pace};
+use ringfort_proto::change_log::pace::{BatchSizer, Load};
 
 /// Longer than any wait that a request asks for.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub struct PullArguments {
 }
 
 /// The path of a request behind that of the sink.
-type Rest<'r> = &'r (dyn Fn(Pace) -> String + Sync);
+type Rest<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 
 struct Consumer<'a> {
     client: &'a Client,
@@ -51,7 +51,7 @@ struct Consumer<'a> {
     /// Before the first answer, silence more likely means a wrong address than a restart.
     was_answered: bool,
     /// Batches shrink when an answer breaks off on its way.
-    pace: Pace,
+    pace: BatchSizer,
 }
 
 pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bool) -> Done {
@@ -62,14 +62,14 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         client,
         arguments,
         was_answered: false,
-        pace: Pace::FULL,
+        pace: BatchSizer::FULL,
     };
     let mut written = 0;
     let mut files = 0_u64;
     let mut wait = "0s";
     loop {
         let began = time::mono();
-        let next = |pace: Pace| format!("/next?wait={wait}&limit={}", pace.entries_max());
+        let next = |pace: BatchSizer| format!("/next?wait={wait}&limit={}", pace.entries_max());
         let BatchView { batch, events } = consumer.read(Method::POST, &next).await?;
         if let Some(batch) = batch {
             let lines: String = events

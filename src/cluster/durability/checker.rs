@@ -22,7 +22,7 @@ use ringfort_runtime::cluster::view::{Lane, View, draw};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_store::marks::Marks;
-use ringfort_store::memory::{Loss, Own};
+use ringfort_store::memory::{JournalState, Loss};
 
 /// The timeout of a request for what a peer remembers. It is short, because the peer responds from
 /// memory.
@@ -77,7 +77,7 @@ impl DurabilityChecker {
                 [&doubts.data, &doubts.control]
                     .into_iter()
                     .flatten()
-                    .any(|doubt| !doubt.has_heard(*node))
+                    .any(|doubt| !doubt.has_response_from(*node))
             };
             self.all_peers().into_iter().filter(is_pending).collect()
         };
@@ -98,7 +98,7 @@ impl DurabilityChecker {
             };
             let response = durability
                 .cluster
-                .ask(to, Lane::Requests, frame.encode(), PEER_REQUEST_TIMEOUT)
+                .send_request(to, Lane::Requests, frame.encode(), PEER_REQUEST_TIMEOUT)
                 .await;
             match response {
                 Ok(ResponseFrame {
@@ -113,10 +113,10 @@ impl DurabilityChecker {
         for (from, remembered) in responses.into_iter().flatten() {
             let mut doubts = self.durability.doubts.lock();
             if let Some(doubt) = &mut doubts.data {
-                doubt.hear(from, remembered.data.map(|claimed| claimed.reach).as_ref());
+                doubt.record_report(from, remembered.data.map(|claimed| claimed.reach).as_ref());
             }
             if let Some(doubt) = &mut doubts.control {
-                doubt.hear(
+                doubt.record_report(
                     from,
                     remembered.control.map(|claimed| claimed.reach).as_ref(),
                 );
@@ -408,9 +408,9 @@ impl DurabilityChecker {
     }
 }
 
-fn refilled_journal(previous: Own) -> Own {
+fn refilled_journal(previous: JournalState) -> JournalState {
     let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw());
-    Own {
+    JournalState {
         journal: refilled_journal_id(previous.journal, random),
         doubt: None,
     }

@@ -170,7 +170,10 @@ impl Handoff {
             time::millis(ANSWER_BUDGET),
             Request::Merges(merges),
         );
-        let response = self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await;
+        let response = self
+            .cluster
+            .send_request(to, Lane::Bulk, body, ANSWER_BUDGET)
+            .await;
         match response.map(|frame| frame.response) {
             Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,
             Ok(_) | Err(_) => Vec::new(),

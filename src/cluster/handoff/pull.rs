@@ -12,7 +12,7 @@ use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::cluster::handoff::{Effect, Here, PAGE_MS, Pull};
+use ringfort_proto::cluster::handoff::{Effect, LocalCopy, PAGE_TIMEOUT_MS, Pull};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
@@ -24,7 +24,7 @@ use ringfort_store::partition::{Pending, StoreError};
 /// A running pull.
 pub(super) struct PullTask {
     pub(super) sources: Sources,
-    task: JoinHandle<Here>,
+    task: JoinHandle<LocalCopy>,
     /// Dropping this sender cancels the pull after its current page.
     _cancel_guard: watch::Sender<()>,
 }
@@ -97,7 +97,7 @@ impl PullTask {
         transfer: Transfer,
         sources: Sources,
         limiter: Arc<PullLimiter>,
-        local_data: Here,
+        local_data: LocalCopy,
         previous: Option<Self>,
     ) -> Self {
         let (cancel_guard, cancel) = watch::channel(());
@@ -107,10 +107,10 @@ impl PullTask {
         let task = worker::spawn("merging a partition", async move {
             // A previous pull whose task failed counts as having fetched nothing.
             let fetched = match previous {
-                Some(previous) => previous.await.unwrap_or(Here::Nothing),
-                None => Here::Nothing,
+                Some(previous) => previous.await.unwrap_or(LocalCopy::Nothing),
+                None => LocalCopy::Nothing,
             };
-            let local_data = if fetched == Here::Nothing {
+            let local_data = if fetched == LocalCopy::Nothing {
                 local_data
             } else {
                 fetched
@@ -173,12 +173,16 @@ impl Transfer {
         self,
         sources: Sources,
         limiter: &PullLimiter,
-        local_data: Here,
+        local_data: LocalCopy,
         cancel: watch::Receiver<()>,
-    ) -> Here {
+    ) -> LocalCopy {
         let me = self.handoff.cluster.who.node;
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
-        let local_data = if is_source { Here::All } else { local_data };
+        let local_data = if is_source {
+            LocalCopy::All
+        } else {
+            local_data
+        };
         let mut slot = PullSlot {
             limiter,
             permit: None,
@@ -194,7 +198,7 @@ impl Transfer {
         let mut pull = Pull::new(me, self.handoff.cluster.nearest(sources.from()), local_data);
         while !sources.enough(pull.merged()) {
             if slot.acquire().await.is_none() {
-                return pull.here();
+                return pull.local_copy();
             }
 
             // The core gets the time only after the wait for a permit, so that the wait does not
@@ -204,7 +208,7 @@ impl Transfer {
                 Some(effect) => self.perform(&mut pull, effect, &slot.cancel).await,
                 None => {
                     let timeout = SteadyTime::from_millis(pull.poll_timeout()).remaining();
-                    slot.sleep(timeout.min(Duration::from_millis(PAGE_MS)))
+                    slot.sleep(timeout.min(Duration::from_millis(PAGE_TIMEOUT_MS)))
                         .await;
                 }
             }
@@ -230,7 +234,7 @@ impl Transfer {
         if let Err(error) = saved.await {
             tracing::warn!(%partition, %error, "a merged partition could not be noted; it is merged again");
         }
-        Here::Some
+        LocalCopy::Some
     }
 
     /// Carries out one effect of the core, and reports the result to it.
@@ -244,9 +248,9 @@ impl Transfer {
         let now_ms = || SteadyTime::now().as_millis();
 
         match effect {
-            Effect::AskObjects {
+            Effect::RequestObjects {
                 from,
-                question: request_id,
+                request_id,
                 after,
             } => {
                 let after = after.as_ref().map(WireKey::from);
@@ -271,9 +275,9 @@ impl Transfer {
                     pull.stored(request_id, now_ms());
                 }
             }
-            Effect::AskDigests {
+            Effect::RequestDigests {
                 from,
-                question: request_id,
+                request_id,
                 after,
             } => {
                 let after = after.as_ref().map(WireKey::from);
@@ -292,9 +296,9 @@ impl Transfer {
                     Err(_) => pull.refused(request_id, now_ms()),
                 }
             }
-            Effect::AskThese {
+            Effect::RequestDiffering {
                 from,
-                question: request_id,
+                request_id,
                 keys,
             } => match self.fetch(from, &keys, cancel).await {
                 Some(bytes) => {
@@ -375,14 +379,19 @@ impl Transfer {
             return None;
         }
 
-        let body = self
-            .handoff
-            .keys
-            .encode_request(&self.view, self.partition, PAGE_MS, request);
+        let body =
+            self.handoff
+                .keys
+                .encode_request(&self.view, self.partition, PAGE_TIMEOUT_MS, request);
         let frame = self
             .handoff
             .cluster
-            .ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS))
+            .send_request(
+                from,
+                Lane::Bulk,
+                body,
+                Duration::from_millis(PAGE_TIMEOUT_MS),
+            )
             .await
             .ok()?;
 

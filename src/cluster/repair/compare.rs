@@ -13,7 +13,7 @@ use crate::repair::{Repair, count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Mode, Pair};
+use ringfort_proto::cluster::exchange::{Compare, Effect, Mode, Pair, RESPONSE_TIMEOUT_MS};
 use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
@@ -79,14 +79,12 @@ impl Comparison {
         let now_ms = || SteadyTime::now().as_millis();
 
         match effect {
-            Effect::AskLeaves {
-                question: request_id,
-            } => match self.differing_leaves().await {
+            Effect::RequestLeaves { request_id } => match self.differing_leaves().await {
                 Some(leaves) => core.leaves(request_id, leaves, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::AskDigests {
-                question: request_id,
+            Effect::RequestDigests {
+                request_id,
                 scope,
                 after,
             } => match self.digests(scope, after).await {
@@ -95,24 +93,15 @@ impl Comparison {
                 }
                 None => core.refused(request_id),
             },
-            Effect::LookAgain {
-                question: request_id,
-                keys,
-            } => match self.recheck_keys(&keys).await {
-                Some(pairs) => core.looked_again(request_id, &pairs, now_ms()),
+            Effect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
+                Some(pairs) => core.rechecked(request_id, &pairs, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::Bring {
-                question: request_id,
-                keys,
-            } => match self.pull_keys(&keys).await {
+            Effect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
                 Some(changed) => core.brought(request_id, changed, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::Send {
-                question: request_id,
-                keys,
-            } => match self.send(&keys).await {
+            Effect::Send { request_id, keys } => match self.send(&keys).await {
                 Some(sent) => core.sent(request_id, sent, now_ms()),
                 None => core.refused(request_id),
             },
@@ -120,20 +109,22 @@ impl Comparison {
     }
 
     async fn send_request(&self, request: Request) -> Option<Response> {
-        let body = self
-            .repair
-            .keys
-            .encode_request(&self.view, self.partition, ANSWER_MS, request);
+        let body = self.repair.keys.encode_request(
+            &self.view,
+            self.partition,
+            RESPONSE_TIMEOUT_MS,
+            request,
+        );
 
         for _ in 0..ATTEMPTS_MAX {
             let result = self
                 .repair
                 .cluster
-                .ask(
+                .send_request(
                     self.other,
                     Lane::Bulk,
                     body.clone(),
-                    Duration::from_millis(ANSWER_MS),
+                    Duration::from_millis(RESPONSE_TIMEOUT_MS),
                 )
                 .await;
             match result {

@@ -9,7 +9,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::time::SteadyTime;
 use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::cluster::exchange::asks;
+use ringfort_proto::cluster::exchange::starts_comparison;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -115,7 +115,8 @@ impl Repair {
             .lock()
             .differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
         lasting.retain(|(partition, other)| {
-            asks(self.cluster.who.node, *other, *partition) && self.cluster.is_up(*other)
+            starts_comparison(self.cluster.who.node, *other, *partition)
+                && self.cluster.is_up(*other)
         });
 
         let (partition, other) = lasting.first()?;

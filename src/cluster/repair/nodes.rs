@@ -266,7 +266,7 @@ impl Repair {
         Some(NodeReport {
             is_live: self.cluster.live().contains(&id),
             age_s: seen
-                .said_ms
+                .reported_ms
                 .map(|at_ms| SteadyTime::from_millis(at_ms).elapsed().as_secs()),
             release: news.release.clone(),
             applied: news.applied,

@@ -32,7 +32,7 @@ use ringfort_store::gaps::Gap;
 use ringfort_store::index::chunks::check::{CheckId, DiskCheck};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::partition::summaries::scrub::Outcome;
+use ringfort_store::partition::summaries::scrub::ScrubOutcome;
 
 const TICK: Duration = Duration::from_secs(1);
 /// The time from the start of one pass to the next. It is meant to find damage on one disk before a
@@ -203,7 +203,7 @@ impl Scrubber {
     /// Checks a partition in which a read has failed, so that its repair does not wait for the next
     /// pass.
     async fn follow_up_damage(&self, last: &mut DamageFollowUp) {
-        let damage = self.store.damage().met();
+        let damage = self.store.damage().summary();
         let is_due = damage.times > last.failed_reads
             && last
                 .found_nothing_at
@@ -231,7 +231,7 @@ impl Scrubber {
         }
 
         *last = DamageFollowUp {
-            failed_reads: self.store.damage().met().times,
+            failed_reads: self.store.damage().summary().times,
             found_nothing_at: has_found_nothing.then(time::mono),
         };
     }
@@ -347,7 +347,7 @@ impl Scrubber {
             }
         };
 
-        if outcome == Outcome::Mismatch {
+        if outcome == ScrubOutcome::Mismatch {
             tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
             self.mismatches.fetch_add(1, Ordering::Relaxed);
         }
@@ -361,7 +361,7 @@ impl Scrubber {
         &self,
         partition: PartitionId,
         priority: Priority,
-    ) -> Result<Outcome, NodeError> {
+    ) -> Result<ScrubOutcome, NodeError> {
         // An urgent scrub builds a summary that is needed soon, so it leaves the check of the files
         // to the next pass.
         if priority == Priority::Routine {
@@ -370,7 +370,7 @@ impl Scrubber {
 
         loop {
             match self.scrub_page(partition, priority).await {
-                Ok(Outcome::Unfinished) => {}
+                Ok(ScrubOutcome::Unfinished) => {}
                 result => return result,
             }
         }
@@ -489,7 +489,7 @@ impl Scrubber {
         &self,
         partition: PartitionId,
         priority: Priority,
-    ) -> Result<Outcome, NodeError> {
+    ) -> Result<ScrubOutcome, NodeError> {
         let store = Arc::clone(&self.store);
         let control = Arc::clone(&self.control);
         let page = move || {

@@ -30,7 +30,7 @@ use ringfort_store::partition::skip_damaged;
 const PURGE_TICK: Duration = Duration::from_secs(1);
 /// On a slow disk a member checks only as many tombstones as it can in this time. The others stay
 /// for the next sweep.
-const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::ANSWER_MS / 2);
+const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::RESPONSE_TIMEOUT_MS / 2);
 /// The most tombstones in one purge request. With the longest keys they take 512 KiB.
 const TOMBSTONES_AT_ONCE: usize = 500;
 /// A busy node pauses this long after a purge of very few tombstones, and not at all after a full
@@ -161,7 +161,7 @@ impl Repair {
     /// after a start, no tombstone counts as due.
     fn leads_purges(&self, view: &View, partition: PartitionId) -> bool {
         view.assignment(partition).now.owners.first() == Some(&self.cluster.who.node)
-            && !memory().just_begun
+            && !memory().has_just_started
             && self.is_at_rest(view, partition)
             && self.other_members(view).is_subset(&self.cluster.live())
     }
@@ -265,7 +265,7 @@ impl Repair {
 
         while !core.has_ended() {
             match core.poll_effect() {
-                Some(Effect::Ask {
+                Some(Effect::RequestAgreement {
                     to,
                     floor,
                     tombstones,
@@ -293,7 +293,7 @@ impl Repair {
                         tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time")
                     }
                 },
-                Some(Effect::Tell {
+                Some(Effect::RequestRemoval {
                     to,
                     floor,
                     tombstones,
@@ -335,12 +335,12 @@ impl Repair {
     ) -> Waiting<PurgeResponse> {
         let body = self
             .keys
-            .encode_request(view, partition, purge::ANSWER_MS, request);
-        let call = self.cluster.ask(
+            .encode_request(view, partition, purge::RESPONSE_TIMEOUT_MS, request);
+        let call = self.cluster.send_request(
             to,
             Lane::Bulk,
             body,
-            Duration::from_millis(purge::ANSWER_MS),
+            Duration::from_millis(purge::RESPONSE_TIMEOUT_MS),
         );
 
         let this = self.clone();
@@ -412,7 +412,7 @@ impl Repair {
                 && let Some(bucket) = view.bucket(row.key.bucket())
                 && !(bucket.kind.is_strong()
                     && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
-                && purge::may_go(&object, memory(), time)
+                && purge::may_purge(&object, memory(), time)
                 && view.tombstone_kept_ms(&row.key, &object, time) == 0
             {
                 page.tombstones
@@ -465,7 +465,7 @@ impl Repair {
     ) -> Response {
         // Just after a start this node would keep them all. A refusal costs no sync, and is retried
         // sooner.
-        let is_ready = self.is_at_rest(view, partition) && !memory().just_begun;
+        let is_ready = self.is_at_rest(view, partition) && !memory().has_just_started;
         if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
@@ -550,7 +550,7 @@ impl Repair {
         match newest {
             Some(object) if is_owned => {
                 let agrees = store.holds(key, fingerprint)
-                    && purge::may_go(&object, memory(), self.clock.time_to_remove());
+                    && purge::may_purge(&object, memory(), self.clock.time_to_remove());
                 if agrees {
                     *highest = object.highest_stamp().max(*highest);
                 }

@@ -267,7 +267,7 @@ impl Inner {
         if self.leader_ballot().is_none() {
             return self
                 .election_timer()
-                .hears_leader(Uptime::now().as_millis());
+                .has_recent_leader(Uptime::now().as_millis());
         }
 
         let has_majority = self
@@ -282,7 +282,7 @@ impl Inner {
             ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
         if is_current_leader {
             self.election_timer()
-                .heard(Uptime::now().as_millis(), random_u64());
+                .record_leader_contact(Uptime::now().as_millis(), random_u64());
         }
     }
 

@@ -122,8 +122,8 @@ struct Cluster {
     dirs: BTreeMap<u64, TempDir>,
 }
 
-fn birth(node: u64) -> recovery::Birth {
-    recovery::Birth {
+fn birth(node: u64) -> recovery::JournalIdentity {
+    recovery::JournalIdentity {
         cluster: ClusterId(5),
         node: NodeId(node),
         generation: 0,

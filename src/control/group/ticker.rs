@@ -14,7 +14,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
 use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
-use ringfort_proto::control::election::Step;
+use ringfort_proto::control::election::ElectionAction;
 
 /// How often a node requests the leader's progress. Operator access needs a response at most two
 /// seconds old, so three may be lost.
@@ -129,7 +129,7 @@ impl Ticker {
             && *members != Members::sole(group.me.0)
             && group
                 .election_timer()
-                .hears_leader((Uptime::now() + CONTROL_TICK_IDLE).as_millis());
+                .has_recent_leader((Uptime::now() + CONTROL_TICK_IDLE).as_millis());
         if is_idle {
             CONTROL_TICK_IDLE
         } else {
@@ -191,8 +191,8 @@ fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
 
     match step {
         None => {}
-        Some(Step::Elect) => start_election(group),
-        Some(Step::Ask { attempt }) => {
+        Some(ElectionAction::Elect) => start_election(group),
+        Some(ElectionAction::SendPreVote { attempt }) => {
             for to in other_voters(group, members) {
                 spawn("election", request_pre_vote(Arc::clone(group), to, attempt));
             }
@@ -215,14 +215,14 @@ async fn request_pre_vote(group: Arc<Inner>, to: u64, attempt: u64) {
 
     if matches!(response, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
-        let step = group.election_timer().hears_none(
+        let step = group.election_timer().handle_pre_vote_grant(
             NodeId(to),
             attempt,
             Uptime::now().as_millis(),
             &voters,
             random_u64(),
         );
-        if step == Some(Step::Elect) {
+        if step == Some(ElectionAction::Elect) {
             start_election(&group);
         }
     }

@@ -13,14 +13,14 @@ use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
 use crate::types::Types;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 
 struct Stores;
 
 impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
         let dir = tempfile::tempdir().unwrap();
-        let birth = Birth {
+        let birth = JournalIdentity {
             cluster: ClusterId(5),
             node: NodeId(1),
             generation: 0,

@@ -27,7 +27,7 @@ use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::{JournalError, salvage};
 use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::MemoryFile;
@@ -42,7 +42,7 @@ const CONSEQUENCES: &str = "check buckets, tokens, users, fleets, documents and 
 /// the old files are. Damage on a single node is an error.
 pub fn heal_member(
     dir: &Path,
-    identity: Birth,
+    identity: JournalIdentity,
 ) -> Result<Option<(JournalError, PathBuf)>, JournalError> {
     finish_interrupted_replace(dir)?;
     let damage = match examine(dir) {
@@ -74,7 +74,7 @@ pub(super) fn recorded_losses(state: &State) -> Vec<String> {
 pub(super) struct DamagedDirectory {
     dir: PathBuf,
     /// The identity of the journal that will replace the damaged one.
-    identity: Birth,
+    identity: JournalIdentity,
     /// The newer of the snapshot and the copy, or the initial state.
     base: Snapshot,
     /// The readable log entries, by index.
@@ -96,7 +96,7 @@ struct SalvagedEntry {
 
 impl DamagedDirectory {
     /// Reads all that is intact in `dir`, without changing anything.
-    pub fn read(dir: &Path, identity: Birth) -> Result<Self, JournalError> {
+    pub fn read(dir: &Path, identity: JournalIdentity) -> Result<Self, JournalError> {
         let snapshot = match snapshot::read(dir) {
             Err(JournalError::Corrupt { .. }) => None,
             Err(error) => return Err(error),
@@ -119,7 +119,7 @@ impl DamagedDirectory {
 
         let mut damaged = Self {
             dir: dir.to_owned(),
-            identity: Birth {
+            identity: JournalIdentity {
                 generation,
                 ..identity
             },
@@ -373,7 +373,7 @@ struct SingleNodeRepair {
 
 impl SingleNodeRepair {
     /// Records the missing entries before `index` as lost, if there are any.
-    fn skip_to(&mut self, index: u64, identity: Birth) -> Result<(), JournalError> {
+    fn skip_to(&mut self, index: u64, identity: JournalIdentity) -> Result<(), JournalError> {
         let first = next_index(&self.current);
         if index <= first {
             return Ok(());
@@ -389,7 +389,7 @@ impl SingleNodeRepair {
 
     /// Skips the ids that lost entries may have issued, and begins the cluster again if the entry
     /// that began it is lost.
-    fn begin_gap(&mut self, identity: Birth) -> Result<(), JournalError> {
+    fn begin_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
         let state = &mut self.current.state;
         if self.unknown_buckets.is_none() {
             let first = state.next_bucket;

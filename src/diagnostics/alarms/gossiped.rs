@@ -81,7 +81,10 @@ impl Alarms {
                 };
                 let since = before.get(&key).copied().unwrap_or(now);
                 first_gossiped.insert(key, since);
-                let cause = format!("Machine `{name}` {}, as it says itself.", code.says());
+                let cause = format!(
+                    "Machine `{name}` {}, as it says itself.",
+                    code.description()
+                );
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let mut finding = Finding::new(code, key.subject, cause, to_do);
                 finding.facts.digest = None;
@@ -107,7 +110,7 @@ fn gossiped_codes(peer: &PeerState) -> Option<CodeSet> {
 
 /// A sentence on the last alarms of a node that is gone, to append to other text.
 pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
-    let phrases: Vec<&str> = codes.iter().map(|code| code.says()).collect();
+    let phrases: Vec<&str> = codes.iter().map(|code| code.description()).collect();
     if phrases.is_empty() {
         String::new()
     } else {

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::alarms::Alarms;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_store::roots::Taken;
+use ringfort_store::roots::LostFile;
 
 /// Reports a directory that was removed, renamed or hidden by a mount. `gone` is its former path.
 pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
@@ -69,12 +69,12 @@ impl Alarms {
             ""
         };
         let cause = match health.taken? {
-            Taken::Journal(path) => format!(
+            LostFile::Journal(path) => format!(
                 "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to \
                  it when this process ends{copies}. New writes are refused here.",
                 path.display()
             ),
-            Taken::Index(path) => format!(
+            LostFile::Index(path) => format!(
                 "{} was removed or renamed while the node runs: what is in it can be read here only where this \
                  process has it open, and is refused otherwise{copies}. All else goes on.",
                 path.display()

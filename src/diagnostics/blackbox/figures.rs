@@ -142,8 +142,8 @@ impl BlackBox {
         figures.extend([
             (Figure::Load, f64::from(self.cluster.own_load().load)),
             (Figure::Overlay, self.store.overlay_bytes() as f64),
-            (Figure::Inside, self.permits.inside_now() as f64),
-            (Figure::Lanes, self.cluster.waiting_for_others() as f64),
+            (Figure::Inside, self.permits.requests_now() as f64),
+            (Figure::Lanes, self.cluster.queued_peer_bytes() as f64),
             (Figure::Tasks, worker::running() as f64),
         ]);
         figures

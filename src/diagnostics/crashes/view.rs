@@ -14,7 +14,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
 use ringfort_proto::diagnostics::search::CrashSearch;
-use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -95,7 +95,7 @@ impl CrashReports {
         // In a small cluster each machine has a copy of every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
             self.cluster
-                .ask_all(Question::CrashesSince(since_ms), ASK_WITHIN, own)
+                .ask_all(Question::CrashesSince(since_ms), DIAGNOSIS_TIMEOUT, own)
                 .await
                 .0
                 .concat()

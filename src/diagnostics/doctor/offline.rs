@@ -17,7 +17,7 @@ use ringfort_store::index::directory::{self, DamagedTable, Examined};
 use ringfort_store::journal::{JournalError, Report, recovery};
 use ringfort_store::marks::MarksFile;
 use ringfort_store::partition::open::checkpoint_of;
-use ringfort_store::repair::{self, Fit};
+use ringfort_store::repair::{self, IndexFit};
 use ringfort_store::{identity, memory, space};
 
 /// What an operator types to give up the lost data.
@@ -190,11 +190,11 @@ impl Examining<'_, '_> {
                 match last_group.map(|last_group| {
                     repair::compare_positions(&journal, &index, &intact, last_group)
                 }) {
-                    None | Some(Ok(Fit::Current)) => {}
-                    Some(Ok(Fit::JournalIsOlder(error))) => {
+                    None | Some(Ok(IndexFit::Current)) => {}
+                    Some(Ok(IndexFit::JournalIsOlder(error))) => {
                         self.done(Check::fail("journal", error.to_string()))
                     }
-                    Some(Ok(Fit::IndexIsOlder)) => tally
+                    Some(Ok(IndexFit::IndexIsOlder)) => tally
                         .unreadable
                         .push("all that this older index lacks".to_owned()),
                     Some(Err(error)) => self.done(Check::fail("journal", error.to_string())),
@@ -245,7 +245,7 @@ pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
 }
 
 fn check_space(data: &Path) -> Check {
-    match space::look(data) {
+    match space::measure(data) {
         Ok(space) if space.free < DISK_RESERVE_BYTES => Check::fail(
             "disk",
             format!("only {} MiB are free: writes are refused", space.free >> 20),
@@ -263,11 +263,11 @@ fn check_space(data: &Path) -> Check {
 
 fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> Check {
     match report {
-        Ok(report) if report.mended.is_empty() => Check::ok(
+        Ok(report) if report.repairs.is_empty() => Check::ok(
             name,
             format!("{} groups to replay, all whole", report.groups),
         ),
-        Ok(report) => Check::warn(name, report.mended.join("; ")),
+        Ok(report) => Check::warn(name, report.repairs.join("; ")),
         Err(error @ JournalError::Corrupt { .. }) => {
             Check::fail(name, format!("{error}. {JOURNAL_ADVICE}"))
         }

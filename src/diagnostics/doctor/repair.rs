@@ -25,7 +25,7 @@ use ringfort_runtime::worker;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::{self, Identity};
 use ringfort_store::journal::JournalError;
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::{self, MemoryFile};
 use ringfort_store::partition::open::Owner;
@@ -68,7 +68,7 @@ pub async fn accept_loss<T>(
     let owner = Owner {
         cluster: identity.cluster,
         node: identity.node,
-        newborn: false,
+        is_first_start: false,
     };
     let (journal, index) = (dir.sub("journal"), dir.sub("index"));
     let repair =
@@ -122,7 +122,7 @@ fn repair_control(
     }
 
     let tag = rng::nonzero_u64().map_err(failed)?;
-    let birth = Birth {
+    let birth = JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,

@@ -39,7 +39,7 @@ impl DiskMonitor {
         if taken != health.taken {
             tracing::error!(?taken, "whether the files of this node are there changed");
             health.taken = taken;
-            self.store.set_adrift(health.keeps_nothing());
+            self.store.set_files_missing(health.keeps_nothing());
             drop(health);
             // The next start needs no journal segment for what the index has proven durable.
             self.store.progress().settle();

@@ -36,7 +36,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{LineFilter, Page, ReadFrom, Reader, Want};
+use ringfort_store::log_file::read::{LineFilter, Page, PageQuery, ReadFrom, Reader};
 
 /// How long a node searches its log for one page. With the round trip, this is less than a person
 /// notices. The next page continues the search.
@@ -434,7 +434,7 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
             request.of.and(last).map(|last| last.stamp),
         ),
     };
-    let want = Want {
+    let want = PageQuery {
         since: filter.since(),
         until: filter.until().min(end),
         level_max: filter.level_max(),

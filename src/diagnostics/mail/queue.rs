@@ -74,7 +74,7 @@ mod tests {
                 steady_ms: 0,
                 wall_ms: queued_ms,
             });
-            clock.look(Reading {
+            clock.record_reading(Reading {
                 boot: 2,
                 steady_ms: 0,
                 wall_ms: then_ms,

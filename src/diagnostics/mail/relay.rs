@@ -16,7 +16,7 @@ use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParame
 use ringfort_proto::control::difference::private;
 
 use ringfort_net::{resolve, roots};
-use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, place};
+use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, parse_relay_url};
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay
@@ -71,7 +71,7 @@ impl Relay {
         let unreached = |why: String| {
             Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)))
         };
-        let (host, port, security) = place(&options.server)
+        let (host, port, security) = parse_relay_url(&options.server)
             .ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
         // A configuration file can set what the cluster's settings refuse.
         check_login(&options.server, &options.user).map_err(|why| Kind::Login.because(why))?;

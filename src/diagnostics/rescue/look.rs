@@ -27,7 +27,7 @@ use ringfort_runtime::program::COMMIT;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
-use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
+use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
@@ -183,7 +183,7 @@ impl DataLocation {
             },
             node,
             release: release::own().to_owned(),
-            way_back: slots::way_back(&self.data),
+            way_back: slots::rollback_release(&self.data),
             build: COMMIT.to_owned(),
             ends: handover.map_or(0, |handover| handover.ends),
             since: handover.map(|handover| time::rfc3339(handover.since_ms)),
@@ -253,7 +253,7 @@ impl DataLocation {
     }
 
     pub(crate) fn lacks_room(&self) -> bool {
-        space::look(&self.data).is_ok_and(|space| space.is_short(self.room_needed(space)))
+        space::measure(&self.data).is_ok_and(|space| space.is_short(self.room_needed(space)))
     }
 
     /// Free bytes that a start needs.
@@ -263,7 +263,7 @@ impl DataLocation {
 
     /// The free bytes at which a start is worth trying. `None` if the disk is not short of room.
     pub(super) fn room_waited_for(&self) -> Option<u64> {
-        let space = space::look(&self.data).ok()?;
+        let space = space::measure(&self.data).ok()?;
         let needed = self.room_needed(space);
         space
             .is_short(needed)
@@ -271,7 +271,7 @@ impl DataLocation {
     }
 
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        space::look(&self.data).is_ok_and(|space| !space.is_short(bytes))
+        space::measure(&self.data).is_ok_and(|space| !space.is_short(bytes))
     }
 
     fn checks(&self) -> Vec<Check> {
@@ -317,7 +317,7 @@ impl DataLocation {
 
     fn check_room(&self) -> Check {
         let mib = |bytes: u64| bytes / (1024 * 1024);
-        match space::look(&self.data) {
+        match space::measure(&self.data) {
             Ok(space) if space.free < self.room_needed(space) => {
                 let free = mib(space.free);
                 let needed = mib(self.room_needed(space));
@@ -343,10 +343,10 @@ impl DataLocation {
     /// The last lines, oldest first. Under load one refusal would fill them, so only the last of
     /// each kind is shown.
     fn tail(&self, name: &str) -> Vec<String> {
-        let want = Want {
+        let want = PageQuery {
             lines_max: RESCUE_LOG_LINES_READ,
             bytes_max: RESCUE_LOG_LINES_READ * 1024,
-            ..Want::default()
+            ..PageQuery::default()
         };
         let page = logs::reader(self.log_dir())
             .page(ReadFrom::Before(u64::MAX), &want, &Everything)

@@ -358,7 +358,7 @@ impl WatchedWorker {
             // It is the same failure, so keep the id and time of the report about the hang.
             (report.id, report.at, report.at_ms) = (hung.id.clone(), hung.at.clone(), hung.at_ms);
         }
-        report.disk = space::look(&self.data).ok().map(|space| Disk {
+        report.disk = space::measure(&self.data).ok().map(|space| Disk {
             free: space.free,
             total: space.total,
         });

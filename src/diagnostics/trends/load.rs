@@ -12,7 +12,7 @@ use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest};
 
 /// One machine's response to [`Question::Load`].
@@ -74,7 +74,7 @@ impl Trends {
     pub async fn load(&self, reader: &Caller) -> LoadView {
         let (machines, unanswered) = self
             .cluster
-            .ask_all(Question::Load, ASK_WITHIN, async { self.own_load() })
+            .ask_all(Question::Load, DIAGNOSIS_TIMEOUT, async { self.own_load() })
             .await;
         let mut view = LoadView {
             slowest: Vec::new(),

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::{Cache, CacheQuery, Lookup};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cache::{Ask, Job};
+use ringfort_proto::cache::{Ask, ComputationId};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
@@ -28,7 +28,7 @@ pub(super) struct Line {
 /// A caller in a queue. The last one to leave removes the queue.
 struct InLine<'c> {
     cache: &'c Cache,
-    job: Job,
+    job: ComputationId,
     line: Arc<Line>,
 }
 
@@ -48,7 +48,7 @@ impl Drop for InLine<'_> {
 
 impl Cache {
     /// Handles a lease request as the owner. Returns whether the lease was free.
-    pub async fn answer(&self, job: Job, ask: Ask) -> bool {
+    pub async fn answer(&self, job: ComputationId, ask: Ask) -> bool {
         let signal = self
             .released
             .get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
@@ -70,7 +70,7 @@ impl Cache {
     pub(super) async fn ask(
         &self,
         question: &CacheQuery,
-        job: Job,
+        job: ComputationId,
         ask: Ask,
     ) -> Result<bool, NodeError> {
         for owner in self.cluster.live_owners(&question.key) {
@@ -91,7 +91,7 @@ impl Cache {
         })
     }
 
-    pub(super) async fn release(&self, question: &CacheQuery, job: Job) {
+    pub(super) async fn release(&self, question: &CacheQuery, job: ComputationId) {
         let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
     }
 
@@ -100,7 +100,7 @@ impl Cache {
     pub async fn wait(
         &self,
         question: &CacheQuery,
-        mut job: Job,
+        mut job: ComputationId,
         wait: Duration,
     ) -> Result<Lookup, NodeError> {
         let until = Instant::now() + wait;

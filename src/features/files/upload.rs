@@ -20,7 +20,7 @@ use ringfort_proto::files::{
     CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS,
     UploadId, Version, chunk_count,
 };
-use ringfort_runtime::admission::WaitPlace;
+use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
@@ -62,7 +62,7 @@ pub struct Upload {
     phase: Phase,
     /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds
     /// concurrent cleanups.
-    permit: Option<WaitPlace>,
+    permit: Option<WaitPermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

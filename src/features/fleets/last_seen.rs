@@ -25,7 +25,7 @@ use ringfort_proto::diagnostics::diagnosis::{
     DeviceSearch, DevicesRequest, DiagnosisResponse, Question,
 };
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -143,7 +143,9 @@ impl LastSeen {
         let request = Question::Devices(DevicesRequest::Lookup(ids.to_vec()));
         let (found, unanswered) = self
             .cluster
-            .ask_all(request, ASK_WITHIN, async { self.lookup_locally(ids) })
+            .ask_all(request, DIAGNOSIS_TIMEOUT, async {
+                self.lookup_locally(ids)
+            })
             .await;
 
         let now_s = self.now_s();
@@ -194,7 +196,7 @@ impl LastSeen {
             id: id.to_owned(),
         });
         self.cluster
-            .ask_all(request, ASK_WITHIN, async {
+            .ask_all(request, DIAGNOSIS_TIMEOUT, async {
                 self.forget_locally(fleet, id)
             })
             .await

@@ -126,7 +126,7 @@ impl Indexes {
             span,
             limit,
         };
-        let _turn = self.permits.list_turn().await?;
+        let _turn = self.permits.wait_for_list_permit().await?;
         let run = Run {
             indexes: self,
             query,
@@ -337,7 +337,7 @@ impl Run<'_> {
                 request,
             };
             let answer = cluster
-                .ask(
+                .send_request(
                     node,
                     Lane::Requests,
                     frame.encode(),

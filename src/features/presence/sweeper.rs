@@ -320,7 +320,7 @@ impl Presence {
             return;
         };
         for node in self.cluster.peer_status().keys() {
-            if let Some(ago) = wire.heard_ago(*node) {
+            if let Some(ago) = wire.time_since_received(*node) {
                 tracked
                     .heard_at
                     .lock()

@@ -244,7 +244,7 @@ impl SinkService {
                     .iter()
                     .for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
                 Order::Resend | Order::Retry => {
-                    events = progress.ask_again(fed.id, number, numbers).count()
+                    events = progress.request_resend(fed.id, number, numbers).count()
                 }
             }
             if events > 0 {

@@ -15,7 +15,7 @@ use ringfort_observe::outcomes::OK;
 use ringfort_proto::change_log::backlog::Item;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::EntryId;
-use ringfort_proto::change_log::pace::Pace;
+use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::progress::{Outcome, Progress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::sink::SITE;
@@ -85,7 +85,7 @@ impl SinkService {
         loop {
             self.control.recheck_access(caller)?;
             let Taken { batch, changes } = self
-                .take(name, pull.limit, Pace::FULL.bytes_max(), pull.lease)
+                .take(name, pull.limit, BatchSizer::FULL.bytes_max(), pull.lease)
                 .await?;
             let left = until.saturating_duration_since(time::mono());
             if batch.is_some() || left.is_zero() || self.cluster.sends_away() {

@@ -26,7 +26,7 @@ use ringfort_proto::change_log::backlog::Item;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::delivery::{Answer, Delivery, Suspects};
 use ringfort_proto::change_log::entry::EntryId;
-use ringfort_proto::change_log::pace::{Load, Pace};
+use ringfort_proto::change_log::pace::{BatchSizer, Load};
 use ringfort_proto::change_log::progress::Outcome;
 use ringfort_proto::change_log::sink::{self, Sink};
 use ringfort_proto::control::secret::Secret;
@@ -191,7 +191,7 @@ struct Sender {
     service: Arc<SinkService>,
     name: String,
     target: Target,
-    pace: Pace,
+    pace: BatchSizer,
     suspects: Suspects<Item>,
 }
 
@@ -232,7 +232,7 @@ impl SinkService {
                         service: Arc::clone(self),
                         name,
                         target: target.clone(),
-                        pace: Pace::FULL,
+                        pace: BatchSizer::FULL,
                         suspects: Suspects::default(),
                     };
                     Running(target, worker::spawn("sink", sender.run()))

@@ -374,7 +374,7 @@ impl SinkService {
                 break;
             };
             // A removal may still fail. The next scan then finds what is left.
-            self.backlog.lock().look_again(segment);
+            self.backlog.lock().recheck_segment(segment);
             for number in done.iter() {
                 let pending = self
                     .store

@@ -8,7 +8,7 @@ use super::transfer::Packed;
 use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::change_log::pace::Pace;
+use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Definition;
@@ -177,14 +177,15 @@ impl SiteService {
                 }
             }
             Call::Fetch { done, lease_ms } if direction.sends() => {
-                self.fetch(terms, level, done, lease_ms, Pace::FULL).await?
+                self.fetch(terms, level, done, lease_ms, BatchSizer::FULL)
+                    .await?
             }
             Call::FetchSome {
                 done,
                 lease_ms,
                 entries_max,
             } if direction.sends() => {
-                self.fetch(terms, level, done, lease_ms, Pace::of(entries_max))
+                self.fetch(terms, level, done, lease_ms, BatchSizer::of(entries_max))
                     .await?
             }
             Call::Read(wanted) if direction.sends() => {
@@ -192,7 +193,7 @@ impl SiteService {
                     parcel,
                     rest,
                     stuck,
-                } = self.pack(terms, level, wanted, Pace::FULL).await;
+                } = self.pack(terms, level, wanted, BatchSizer::FULL).await;
                 // The caller asks for them again, and withholds them when nothing else is left.
                 let rest = [rest, stuck.keys].concat();
                 match stuck.error {
@@ -244,7 +245,7 @@ impl SiteService {
         level: Level,
         done: Option<String>,
         lease_ms: u64,
-        pace: Pace,
+        pace: BatchSizer,
     ) -> Result<Reply, NodeError> {
         if let Some(batch) = done {
             self.confirm(&batch).await?;

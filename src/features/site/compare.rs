@@ -144,7 +144,7 @@ impl SiteService {
         wall_ms: u64,
     ) -> Result<Page, NodeError> {
         let id = self.control.view().named(bucket)?.id;
-        let turn = Arc::new(self.permits.list_turn().await?);
+        let turn = Arc::new(self.permits.wait_for_list_permit().await?);
         let range = Range {
             prefix: Vec::new(),
             after: after.0.to_vec(),

@@ -8,10 +8,10 @@ use super::line::Line;
 use super::transfer::{Packed, Stuck, Unpacked};
 use super::{SiteService, failed, unexpected};
 use ringfort_base::time;
-use ringfort_proto::change_log::pace::{Load, Pace};
+use ringfort_proto::change_log::pace::{BatchSizer, Load};
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::site::Link;
-use ringfort_proto::site::exchange::{Call, Floors, Parcel, Reply, Wanted};
+use ringfort_proto::site::exchange::{Call, ChangedKey, Floors, Parcel, Reply};
 use ringfort_runtime::error::NodeError;
 
 /// The changes of a batch that fails come again after its lease.
@@ -26,7 +26,7 @@ pub(super) struct Flow<'s> {
     site: &'s SiteService,
     link: &'s Link,
     line: Line<'s>,
-    pace: Pace,
+    pace: BatchSizer,
     /// Grows with the time that a batch takes, so that a slow line can still confirm it.
     lease: Duration,
     /// When sending: the other site's last floors.
@@ -65,9 +65,9 @@ impl<'s> Flow<'s> {
     ) -> Self {
         // A download fails only when it stalls, so it can begin at the full size.
         let pace = if is_outgoing {
-            Pace::CAUTIOUS
+            BatchSizer::CAUTIOUS
         } else {
-            Pace::FULL
+            BatchSizer::FULL
         };
         Self {
             site,
@@ -117,7 +117,7 @@ impl<'s> Flow<'s> {
     }
 
     /// Returns the keys that have not arrived.
-    async fn send_keys(&mut self, mut wanted: Vec<Wanted>, entries: usize) -> Stuck {
+    async fn send_keys(&mut self, mut wanted: Vec<ChangedKey>, entries: usize) -> Stuck {
         let mut stuck = Stuck::default();
         let mut fruitless = Fruitless::default();
         while !wanted.is_empty()
@@ -136,7 +136,7 @@ impl<'s> Flow<'s> {
             if parcel.objects.is_empty() {
                 continue;
             }
-            let sent: Vec<Wanted> = parcel.objects.iter().map(|(key, _)| key.clone()).collect();
+            let sent: Vec<ChangedKey> = parcel.objects.iter().map(|(key, _)| key.clone()).collect();
             let again = self.deliver(floors, parcel, entries).await;
             match again.and_then(|again| fruitless.note(sent.len(), again.len()).map(|()| again)) {
                 Ok(again) => wanted.extend(again),
@@ -153,7 +153,7 @@ impl<'s> Flow<'s> {
         floors: Floors,
         parcel: Parcel,
         entries: usize,
-    ) -> Result<Vec<Wanted>, NodeError> {
+    ) -> Result<Vec<ChangedKey>, NodeError> {
         let load = Load {
             entries,
             bytes: parcel.approx_size(),
@@ -256,7 +256,7 @@ impl<'s> Flow<'s> {
         let done = self.done.clone();
         let lease_ms = time::millis(self.lease);
         let entries_max = self.pace.entries_max();
-        let call = if self.pace == Pace::FULL {
+        let call = if self.pace == BatchSizer::FULL {
             Call::Fetch { done, lease_ms }
         } else {
             Call::FetchSome {

@@ -125,7 +125,7 @@ impl SiteService {
             .members
             .keys()
             .filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
-        others.for_each(|node| self.cluster.say(*node, &notice));
+        others.for_each(|node| self.cluster.send_notice(*node, &notice));
         self.hear(news);
     }
 

@@ -21,7 +21,7 @@ use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::site::exchange::{Call, Reply, Stock};
+use ringfort_proto::site::exchange::{Call, OfferedBucket, Reply};
 use ringfort_proto::site::first_link::{self, Contents, Obstacle};
 use ringfort_proto::site::invite::{self, Code};
 use ringfort_proto::site::{Dial, Invite, Link, Role, Site, SiteCommand, Terms};
@@ -53,7 +53,7 @@ fn whole_range() -> Range {
     }
 }
 
-fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> {
+fn definitions(stock: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, Definition> {
     stock
         .iter()
         .map(|(name, stock)| (name.clone(), stock.definition.clone()))
@@ -216,7 +216,7 @@ impl SiteService {
         &self,
         line: &mut Line<'_>,
         terms: &Terms,
-        [mine, theirs]: [&BTreeMap<String, Stock>; 2],
+        [mine, theirs]: [&BTreeMap<String, OfferedBucket>; 2],
         merge: bool,
     ) -> Result<(), NodeError> {
         let is_linked = |name: &String| {
@@ -240,7 +240,7 @@ impl SiteService {
             let may_overwrite = !merge
                 && !state.sections.app_site.is_held
                 && state.may_overwrite_other_site(terms, name);
-            let matters = |stock: &Stock| {
+            let matters = |stock: &OfferedBucket| {
                 stock.definition.kind == Kind::Map || !here.is_empty() || may_overwrite
             };
             let there = if theirs.get(name).is_some_and(matters) {
@@ -292,7 +292,7 @@ impl SiteService {
         &self,
         invited: Line<'s>,
         linked: Line<'s>,
-    ) -> Result<(Line<'s>, Terms, BTreeMap<String, Stock>), NodeError> {
+    ) -> Result<(Line<'s>, Terms, BTreeMap<String, OfferedBucket>), NodeError> {
         for mut line in [invited, linked] {
             match line.call(Call::Offer).await {
                 Ok(Reply::Offer { terms, stock }) => return Ok((line, terms.reversed(), stock)),
@@ -307,7 +307,10 @@ impl SiteService {
     }
 
     /// Those buckets of a link that this site has.
-    pub(super) fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
+    pub(super) fn stock(
+        &self,
+        terms: &Terms,
+    ) -> Result<BTreeMap<String, OfferedBucket>, NodeError> {
         let state = self.control.state();
         let mut all = BTreeMap::new();
         for (name, bucket) in state
@@ -320,7 +323,7 @@ impl SiteService {
                 .is_some_and(|link| link.terms.buckets.contains(name));
             all.insert(
                 name.clone(),
-                Stock {
+                OfferedBucket {
                     definition: bucket.definition.clone(),
                     unused: false,
                     is_linked,

@@ -13,14 +13,14 @@ use super::{SiteService, invalid};
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::Foreign;
-use ringfort_proto::change_log::pace::Pace;
+use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Refused};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::site::Terms;
-use ringfort_proto::site::exchange::{self, Floors, KEYS_MAX, Parcel, Wanted};
+use ringfort_proto::site::exchange::{self, ChangedKey, Floors, KEYS_MAX, Parcel};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
@@ -38,18 +38,18 @@ const PACK_WITHIN: Duration = Duration::from_secs(5);
 pub(super) struct Batch {
     pub(super) name: String,
     pub(super) entries: usize,
-    pub(super) keys: Vec<Wanted>,
+    pub(super) keys: Vec<ChangedKey>,
 }
 
 /// Keys that cannot be transferred now, with the first cause.
 #[derive(Default)]
 pub(super) struct Stuck {
-    pub(super) keys: Vec<Wanted>,
+    pub(super) keys: Vec<ChangedKey>,
     pub(super) error: Option<NodeError>,
 }
 
 impl Stuck {
-    pub(super) fn add(&mut self, keys: impl IntoIterator<Item = Wanted>, error: NodeError) {
+    pub(super) fn add(&mut self, keys: impl IntoIterator<Item = ChangedKey>, error: NodeError) {
         self.keys.extend(keys);
         self.error.get_or_insert(error);
     }
@@ -66,7 +66,7 @@ impl Stuck {
 pub(super) struct Packed {
     pub(super) parcel: Parcel,
     /// The keys that did not fit.
-    pub(super) rest: Vec<Wanted>,
+    pub(super) rest: Vec<ChangedKey>,
     pub(super) stuck: Stuck,
 }
 
@@ -74,13 +74,13 @@ pub(super) struct Packed {
 pub(super) struct Unpacked {
     pub(super) merged: usize,
     /// The keys that must be read again.
-    pub(super) again: Vec<Wanted>,
+    pub(super) again: Vec<ChangedKey>,
     pub(super) stuck: Stuck,
 }
 
 impl Unpacked {
     /// The keys that the sender must send again. It gets the error when only stuck keys are left.
-    pub(super) fn for_the_sender(self) -> Result<Vec<Wanted>, NodeError> {
+    pub(super) fn for_the_sender(self) -> Result<Vec<ChangedKey>, NodeError> {
         match self.stuck.error {
             Some(error) if self.merged == 0 && self.again.is_empty() => Err(error),
             Some(_) | None => Ok([self.again, self.stuck.keys].concat()),
@@ -92,7 +92,7 @@ impl Unpacked {
 fn locate<'v>(
     view: &'v View,
     terms: &Terms,
-    wanted: &Wanted,
+    wanted: &ChangedKey,
 ) -> Result<(&'v Bucket, IndexKey), NodeError> {
     if !terms.buckets.contains(&wanted.bucket) {
         return Err(NodeError::Forbidden(
@@ -121,7 +121,7 @@ impl SiteService {
     pub(super) async fn next_batch(
         &self,
         lease: Duration,
-        pace: Pace,
+        pace: BatchSizer,
     ) -> Result<Option<Batch>, NodeError> {
         let began = time::mono();
         loop {
@@ -131,7 +131,7 @@ impl SiteService {
                 .await?;
             if let Some(name) = taken.batch {
                 let entries = taken.changes.len();
-                let keys = Wanted::of(
+                let keys = ChangedKey::of(
                     taken
                         .changes
                         .into_iter()
@@ -159,7 +159,7 @@ impl SiteService {
     }
 
     /// Keeps the changes of these keys waiting when their batch is confirmed.
-    pub(super) async fn withhold(&self, batch: &str, keys: &[Wanted]) -> Result<(), NodeError> {
+    pub(super) async fn withhold(&self, batch: &str, keys: &[ChangedKey]) -> Result<(), NodeError> {
         let keys: Vec<_> = keys
             .iter()
             .map(|wanted| (wanted.bucket.as_str(), &wanted.key))
@@ -175,8 +175,8 @@ impl SiteService {
         &self,
         view: &View,
         terms: &Terms,
-        wanted: Wanted,
-    ) -> (Wanted, Result<Option<Arc<Object>>, NodeError>) {
+        wanted: ChangedKey,
+    ) -> (ChangedKey, Result<Option<Arc<Object>>, NodeError>) {
         let read = match locate(view, terms, &wanted) {
             Ok((bucket, key)) => {
                 self.keys
@@ -193,8 +193,8 @@ impl SiteService {
         &self,
         terms: &Terms,
         level: Level,
-        mut wanted: Vec<Wanted>,
-        pace: Pace,
+        mut wanted: Vec<ChangedKey>,
+        pace: BatchSizer,
     ) -> Packed {
         let view = self.control.view();
         let began = time::mono();
@@ -294,7 +294,7 @@ impl SiteService {
         view: &View,
         terms: &Terms,
         floors: &Floors,
-        wanted: &Wanted,
+        wanted: &ChangedKey,
         object: Object,
     ) -> Result<Option<Foreign>, NodeError> {
         let (bucket, key) = locate(view, terms, wanted)?;
@@ -316,11 +316,11 @@ impl SiteService {
     async fn log_all(
         &self,
         view: &View,
-        all: Vec<(Wanted, Foreign)>,
+        all: Vec<(ChangedKey, Foreign)>,
         is_due: fn(&Object) -> bool,
         stuck: &mut Stuck,
-    ) -> Vec<(Wanted, Foreign)> {
-        let log = |(wanted, foreign): (Wanted, Foreign)| async move {
+    ) -> Vec<(ChangedKey, Foreign)> {
+        let log = |(wanted, foreign): (ChangedKey, Foreign)| async move {
             let logged = if is_due(&foreign.object) {
                 self.log_for_sinks(view, &wanted, &foreign).await
             } else {
@@ -342,7 +342,7 @@ impl SiteService {
     async fn log_for_sinks(
         &self,
         view: &View,
-        wanted: &Wanted,
+        wanted: &ChangedKey,
         foreign: &Foreign,
     ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();

@@ -18,7 +18,7 @@ use ringfort_base::{compressed, release};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::Response;
 use ringfort_proto::sources::definition::Definition;
-use ringfort_proto::sources::guard::Trouble;
+use ringfort_proto::sources::guard::ImportFailure;
 use ringfort_proto::sources::state::{FileHash, Source};
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Settings;
@@ -79,14 +79,17 @@ impl Facts {
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
     if bytes > FILE_BYTES_MAX {
-        Err(Failure::new(Trouble::TooLarge, "compress it with gzip"))
+        Err(Failure::new(
+            ImportFailure::TooLarge,
+            "compress it with gzip",
+        ))
     } else {
         Ok(())
     }
 }
 
 fn unreachable(reason: impl ToString) -> Failure {
-    Failure::new(Trouble::Unreachable, reason)
+    Failure::new(ImportFailure::Unreachable, reason)
 }
 
 /// Whether this machine's configuration lets a source read from there.
@@ -138,7 +141,7 @@ pub(super) async fn fetch(
         .await?
         .map(Some)
     };
-    let (facts, file) = tokio::join!(read, disk.take_in(pieces));
+    let (facts, file) = tokio::join!(read, disk.spool_to_file(pieces));
     let file = file?;
     Ok(facts?.map(|facts| (file, facts)))
 }
@@ -162,7 +165,7 @@ async fn request(
         // secret.
         let refused = |why: &str| {
             Failure::new(
-                Trouble::Denied,
+                ImportFailure::Denied,
                 format!("the server answers {}, but {why}", response.head.status),
             )
         };
@@ -174,7 +177,7 @@ async fn request(
         endpoint = next;
     }
     Err(Failure::new(
-        Trouble::Denied,
+        ImportFailure::Denied,
         format!("the server redirects more than {REDIRECTS_MAX} times"),
     ))
 }
@@ -197,7 +200,7 @@ async fn get(
         .calls
         .connect(endpoint)
         .await
-        .map_err(|error| Failure::public(Trouble::Unreachable, error.to_string()))?;
+        .map_err(|error| Failure::public(ImportFailure::Unreachable, error.to_string()))?;
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
     if let Some(secret) = secret {
@@ -216,7 +219,7 @@ async fn get(
     )
     .await;
     response
-        .map_err(|_late| Failure::public(Trouble::Unreachable, stalled()))?
+        .map_err(|_late| Failure::public(ImportFailure::Unreachable, stalled()))?
         .map_err(unreachable)
 }
 
@@ -228,12 +231,12 @@ fn stalled() -> String {
 fn refusal(status: StatusCode) -> Failure {
     let says = format!("the server answers {status}");
     match status.as_u16() {
-        404 | 408 | 429 | 500.. => Failure::public(Trouble::Unreachable, says),
+        404 | 408 | 429 | 500.. => Failure::public(ImportFailure::Unreachable, says),
         401 | 403 => Failure::public(
-            Trouble::Denied,
+            ImportFailure::Denied,
             format!("{says}; check the source's secret"),
         ),
-        _ => Failure::public(Trouble::Denied, says),
+        _ => Failure::public(ImportFailure::Denied, says),
     }
 }
 
@@ -257,7 +260,7 @@ async fn download(
     }
     if !response.is_delimited() {
         return Err(Failure::new(
-            Trouble::NoLength,
+            ImportFailure::NoLength,
             "let it send Content-Length or chunks",
         ));
     }
@@ -287,7 +290,7 @@ async fn download(
             .unwrap_or_else(|_late| Err(stalled()));
         let cut = |reason| {
             Failure::new(
-                Trouble::CutOff,
+                ImportFailure::CutOff,
                 format!("after {} bytes: {reason}", facts.bytes),
             )
         };
@@ -300,7 +303,7 @@ async fn download(
 }
 
 fn not_kept() -> Failure {
-    Failure::new(Trouble::NotReady, "the file cannot be kept")
+    Failure::new(ImportFailure::NotReady, "the file cannot be kept")
 }
 
 /// Blocks.
@@ -311,7 +314,7 @@ fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
     };
     let real = path.canonicalize().map_err(failed)?;
     if !real.starts_with(dir.canonicalize().map_err(failed)?) {
-        return Err(Failure::new(Trouble::Unreadable, outside(dir)));
+        return Err(Failure::new(ImportFailure::Unreadable, outside(dir)));
     }
     // Opening a named pipe would wait for a writer.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
@@ -323,7 +326,7 @@ fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
     let before = file.metadata().map_err(failed)?;
     if !before.is_file() {
         return Err(Failure::new(
-            Trouble::Unreadable,
+            ImportFailure::Unreadable,
             format!("{} is not a regular file", path.display()),
         ));
     }

@@ -12,7 +12,7 @@ use ringfort_observe::shared;
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
-use ringfort_proto::sources::guard::Trouble;
+use ringfort_proto::sources::guard::ImportFailure;
 use ringfort_proto::sources::state::{RUNS_KEPT, Source};
 use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -21,7 +21,7 @@ use ringfort_runtime::telemetry::Gauge;
 /// Sources that the alarm names.
 const NAMED_MAX: usize = 5;
 
-pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Trouble> {
+pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<ImportFailure> {
     source.failure(
         task,
         state
@@ -33,7 +33,7 @@ pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Tro
 }
 
 /// Skips paused sources, because the operator already knows about them.
-fn failing(state: &State) -> impl Iterator<Item = (&String, Trouble)> {
+fn failing(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
     let active = state.sources().filter(|(.., task)| !task.paused);
     active.filter_map(|(name, source, task)| Some((name, failure(state, source, task)?)))
 }
@@ -58,24 +58,26 @@ impl Sources {
                     "Correct the file, or approve it if it is right. The command is `ringfort source approve {first}`."
                 )
             }
-            Trouble::Unreachable | Trouble::CutOff | Trouble::NoLength => {
+            ImportFailure::Unreachable | ImportFailure::CutOff | ImportFailure::NoLength => {
                 "Check the source's address, and the server or directory that has the file."
                     .to_owned()
             }
-            Trouble::Denied | Trouble::WebPage => {
+            ImportFailure::Denied | ImportFailure::WebPage => {
                 "Check the source's URL and its secret.".to_owned()
             }
-            Trouble::NotReady | Trouble::Interrupted => {
+            ImportFailure::NotReady | ImportFailure::Interrupted => {
                 "Check the other alarms, and run the source again.".to_owned()
             }
-            Trouble::TooLarge
-            | Trouble::Unreadable
-            | Trouble::Empty
-            | Trouble::LastLineCut
-            | Trouble::MostRowsGone
-            | Trouble::ColumnGone
-            | Trouble::RejectedRows
-            | Trouble::TooManyGone => "Correct the file, or adapt the source to it.".to_owned(),
+            ImportFailure::TooLarge
+            | ImportFailure::Unreadable
+            | ImportFailure::Empty
+            | ImportFailure::LastLineCut
+            | ImportFailure::MostRowsGone
+            | ImportFailure::ColumnGone
+            | ImportFailure::RejectedRows
+            | ImportFailure::TooManyGone => {
+                "Correct the file, or adapt the source to it.".to_owned()
+            }
         };
         let to_do = format!("{remedy} See why with `ringfort source show {first}`.");
 
@@ -124,7 +126,7 @@ impl Subsystem for Sources {
     fn dependencies(&self) -> Dependencies {
         let state = self.control.state();
         let summaries = self.failure_summaries.lock();
-        let error = |(name, _): (&String, Trouble)| {
+        let error = |(name, _): (&String, ImportFailure)| {
             let (tick_ms, summary) = summaries.get(name)?;
             let last_run = state.source(name).ok()?.0.runs.last()?;
             (last_run.tick_ms == *tick_ms && last_run.by == self.cluster.who.name).then(|| {

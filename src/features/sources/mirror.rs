@@ -40,7 +40,7 @@ impl<'f> Vanished<'f> {
             after: Vec::new(),
             way: Way::Forward,
         };
-        let turn = Arc::new(imports.permits.list_turn().await?);
+        let turn = Arc::new(imports.permits.wait_for_list_permit().await?);
         Ok(Self {
             walk: Walk::new(
                 &imports.keys,

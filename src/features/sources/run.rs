@@ -18,7 +18,7 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
-use ringfort_proto::sources::guard::{Comparison, Trouble};
+use ringfort_proto::sources::guard::{Comparison, ImportFailure};
 use ringfort_proto::sources::state::{
     Counts, Imported, Memory, Report, Run, Source, SourceCommand,
 };
@@ -37,7 +37,7 @@ use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile}
 const DETAIL_BYTES_MAX: usize = 500;
 
 pub(super) struct Failure {
-    pub(super) trouble: Trouble,
+    pub(super) trouble: ImportFailure,
     /// May quote the file.
     pub(super) detail: String,
     /// What `detail` adds to `trouble`, without the file's content or path.
@@ -47,7 +47,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(trouble: Trouble, detail: impl ToString) -> Self {
+    pub(super) fn new(trouble: ImportFailure, detail: impl ToString) -> Self {
         Self {
             trouble,
             detail: detail.to_string(),
@@ -57,7 +57,7 @@ impl Failure {
     }
 
     /// For a `detail` that quotes neither the file nor its path.
-    pub(super) fn public(trouble: Trouble, detail: String) -> Self {
+    pub(super) fn public(trouble: ImportFailure, detail: String) -> Self {
         Self {
             summary: Some(detail.clone()),
             ..Self::new(trouble, detail)
@@ -65,7 +65,7 @@ impl Failure {
     }
 
     fn interrupted(error: NodeError) -> Self {
-        Self::new(Trouble::Interrupted, error)
+        Self::new(ImportFailure::Interrupted, error)
     }
 }
 
@@ -74,9 +74,9 @@ impl From<NodeError> for Failure {
     fn from(error: NodeError) -> Self {
         Self::new(
             if matches!(error, NodeError::Unsuitable(_)) {
-                Trouble::Unreadable
+                ImportFailure::Unreadable
             } else {
-                Trouble::NotReady
+                ImportFailure::NotReady
             },
             error,
         )
@@ -173,7 +173,8 @@ impl Sources {
         run.took_ms = time::millis(began.elapsed());
         self.record_metrics(name, run.counts);
         let outcome = run.outcome();
-        let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
+        let is_last =
+            wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(ImportFailure::may_pass);
         let end = End::new(outcome, &run.note(), self.cluster.time_ms());
         let report = Box::new(Report {
             fence: lease.fence,
@@ -285,12 +286,12 @@ impl Attempt<'_> {
             }
             .objection(definition.max_removed)
         } else {
-            lost_newline.then_some(Trouble::LastLineCut)
+            lost_newline.then_some(ImportFailure::LastLineCut)
         };
         let objection = match objection {
             Some(trouble) if !trouble.stores_rows() => Some(trouble),
             _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => {
-                Some(Trouble::ColumnGone)
+                Some(ImportFailure::ColumnGone)
             }
             other => other,
         };
@@ -314,10 +315,10 @@ impl Attempt<'_> {
         // The bucket can reject rows that the survey has passed.
         let rejected = self.run.counts.rejected;
         let objection =
-            objection.or((rejected > 0 && !is_approved).then_some(Trouble::RejectedRows));
+            objection.or((rejected > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
         self.memory.held = objection.map(|_| hash);
         if let Some(trouble) = objection {
-            if trouble != Trouble::RejectedRows {
+            if trouble != ImportFailure::RejectedRows {
                 return Err(Failure::public(trouble, lacks));
             }
             let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
@@ -478,7 +479,7 @@ fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> 
         .is_ok_and(|plain| is_web_page(&plain))
     {
         return Err(Failure::new(
-            Trouble::WebPage,
+            ImportFailure::WebPage,
             "it may be a login page; check the URL and the secret",
         ));
     }
@@ -489,9 +490,8 @@ fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> 
         (Some(FileFormat::Csv), _) => Format::Csv,
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,
         (None, Some(format)) => format,
-        (None, None) => {
-            Format::from_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?
-        }
+        (None, None) => Format::from_content(head)
+            .map_err(|error| Failure::new(ImportFailure::Unreadable, error))?,
     };
     Ok(ParseOptions {
         format,

@@ -140,21 +140,21 @@ impl Driver {
             Ended::Poll(node, after, page) => {
                 self.polled.remove(&node);
                 let wanted = |key: &[u8]| {
-                    (clients.audience.wants(key) || clients.waiters.contains_key(key))
+                    (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
                         .then(|| ring::partition_of(bucket, key))
                 };
                 page.into_iter()
                     .for_each(|page| self.tracker.report(node, after, page, wanted, now_ms));
             }
-            Ended::Read(key, Err(_)) => drop(self.tracker.read_ended(&key, None, now_ms)),
+            Ended::Read(key, Err(_)) => drop(self.tracker.finish_read(&key, None, now_ms)),
             Ended::Read(key, Ok(found)) => {
                 let nothing = Context::new();
-                let is_news = self.tracker.read_ended(
+                let is_news = self.tracker.finish_read(
                     &key,
                     Some(found.as_ref().map_or(&nothing, |object| &object.context)),
                     now_ms,
                 );
-                if is_news && clients.audience.wants(&key.0) {
+                if is_news && clients.audience.is_watched(&key.0) {
                     let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
                     let bytes = change.approx_size();
                     clients

@@ -15,7 +15,7 @@ impl Watches {
             return;
         };
         let audience = &mut watched.clients.lock().audience;
-        if audience.wants(key) {
+        if audience.is_watched(key) {
             let change = Arc::new(change());
             let bytes = change.approx_size();
             audience.publish(

@@ -176,7 +176,7 @@ impl Keys {
 
             if cluster.is_up(owner)
                 && let Ok(reply) = cluster
-                    .ask(owner, Lane::Requests, frame.encode(), ANSWER_BUDGET)
+                    .send_request(owner, Lane::Requests, frame.encode(), ANSWER_BUDGET)
                     .await
                 && let Response::Merged(merged) = reply.response
                 && merged.len() == count

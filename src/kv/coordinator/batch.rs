@@ -198,11 +198,11 @@ impl WriteBatch {
         .encode();
 
         for from in to {
-            let response = self
-                .kv
-                .0
-                .cluster
-                .ask(from, Lane::Requests, &body, ANSWER_BUDGET);
+            let response =
+                self.kv
+                    .0
+                    .cluster
+                    .send_request(from, Lane::Requests, &body, ANSWER_BUDGET);
             let writes = writes.clone();
             self.in_flight.push(Box::pin(async move {
                 let response = response.await.ok();

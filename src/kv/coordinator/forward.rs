@@ -214,7 +214,7 @@ impl ForwardAttempt<'_> {
             .kv
             .0
             .cluster
-            .ask(to, Lane::Requests, body, ANSWER_BUDGET);
+            .send_request(to, Lane::Requests, body, ANSWER_BUDGET);
 
         self.in_flight.push(Box::pin(async move {
             let response = match pending.await {

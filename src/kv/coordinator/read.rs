@@ -102,7 +102,7 @@ impl Keys {
             let Ok(frame) = self
                 .0
                 .cluster
-                .ask(owner, Lane::Requests, body, ANSWER_BUDGET)
+                .send_request(owner, Lane::Requests, body, ANSWER_BUDGET)
                 .await
             else {
                 continue;
@@ -369,7 +369,7 @@ impl CoordinatedRead {
 
     fn send(&mut self, kv: &Keys, to: NodeId, request: Request) {
         let left_ms = time::millis(self.deadline.remaining());
-        let body = kv.0.cluster.question_at(
+        let body = kv.0.cluster.encode_request(
             &self.view,
             self.key.partition(),
             self.floor,
@@ -377,7 +377,9 @@ impl CoordinatedRead {
             request,
         );
 
-        let pending = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let pending =
+            kv.0.cluster
+                .send_request(to, Lane::Requests, body, ANSWER_BUDGET);
         let key = self.key.clone();
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {

@@ -404,7 +404,7 @@ impl Keys {
             };
         }
 
-        let Ok(permit) = self.0.permits.rows_turn().await else {
+        let Ok(permit) = self.0.permits.wait_for_rows_permit().await else {
             return Response::Refused(Why::NotYet);
         };
 

@@ -23,7 +23,9 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
-use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
+use ringfort_proto::kv::rows::{
+    Depth, Entry, Partitions, RowMerger, RowsRequest, Step, TooFew, Way,
+};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{
     Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why,
@@ -67,7 +69,7 @@ pub struct Walk {
 struct WalkAttempt {
     view: Arc<View>,
     kind: Kind,
-    merging: Merging,
+    merging: RowMerger,
     local_scan: Option<Box<LocalScan>>,
 }
 
@@ -195,7 +197,7 @@ impl Walk {
                 self.range.after.extend_from_slice(entry.key());
                 Ready::Entry(entry)
             }
-            Step::Wanting => Ready::NeedsFill,
+            Step::NeedsRows => Ready::NeedsFill,
             Step::End => Ready::End,
         }
     }
@@ -337,7 +339,7 @@ impl Walk {
         let local_scan = plan
             .get(&me)
             .map(|local| Box::new(LocalScan::new(&self.kv, spec(local))));
-        let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
+        let merging = RowMerger::new(plan, self.range.way, known.kind, &self.range.after);
         Ok(Ok(WalkAttempt {
             view,
             kind: known.kind,
@@ -465,11 +467,12 @@ impl Walk {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,
         };
-        let pending =
-            self.kv
-                .0
-                .cluster
-                .ask(to, lane, frame.encode(), Duration::from_millis(left_ms));
+        let pending = self.kv.0.cluster.send_request(
+            to,
+            lane,
+            frame.encode(),
+            Duration::from_millis(left_ms),
+        );
 
         let bucket = self.bucket;
         async move {

@@ -222,7 +222,7 @@ fn send_message(
         view,
         ..cluster.frame(Request::Votes(bodies), ANSWER_BUDGET)
     };
-    let response = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
+    let response = cluster.send_request(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
     Box::pin(async move {
         match response.await {
             Ok(ResponseFrame {

@@ -24,7 +24,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Keeping, Request, Surroundings};
+use ringfort_proto::kv::strong::operation::{OpRetention, ProposalContext, Request};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
@@ -325,7 +325,7 @@ impl KeyQueue {
         let (rules, epoch) = rules_of(&view, &self.key)?;
         let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
 
-        let around = Surroundings {
+        let around = ProposalContext {
             sink: view
                 .logs
                 .get(&self.key.bucket())
@@ -359,7 +359,7 @@ impl KeyQueue {
                 .purged(partition)
                 .max(Some(promised.stamp))
                 .max(view.state.stamp_floor(self.key.bucket())),
-            keeping: Keeping {
+            keeping: OpRetention {
                 memory,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
                 name_ms: time::millis(KEYED_OP_TTL),

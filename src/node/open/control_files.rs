@@ -13,7 +13,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
-use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::{DiskStore, FIELDS_DIR, Owner};
 use ringfort_store::repair::journal::JournalRepair;
@@ -27,7 +27,7 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
-    birth: Birth,
+    birth: JournalIdentity,
 ) -> Result<(), NodeOpenError> {
     let control = dir.sub("control");
     if !identity.born {

@@ -140,8 +140,8 @@ pub enum Chain {
     All,
     /// Only the changes of access, such as users, tokens and scopes.
     Access,
-    /// Sign-ins, sign-outs, and whatever those do who may only read. Before format level 4, these
-    /// were in [`Self::All`].
+    /// Sign-ins, sign-outs, and the actions of those who may only read. Before format level 4,
+    /// these were in [`Self::All`].
     Sessions,
 }
 

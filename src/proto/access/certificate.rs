@@ -26,12 +26,12 @@ pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
         .strip_prefix('n')?
         .strip_suffix(PEER_SUFFIX)?
         .split_once('.')?;
-    let who = (
+    let identity = (
         ClusterId(u128::from_str_radix(cluster, 16).ok()?),
         NodeId(node.parse().ok()?),
     );
     // Accept only the canonical spelling.
-    (peer_name(who.0, who.1) == *name).then_some(who)
+    (peer_name(identity.0, identity.1) == *name).then_some(identity)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +54,7 @@ pub fn read(der: &[u8]) -> Option<Facts> {
         .iter_common_name()
         .next()
         .map(|name| printable(name.as_slice()));
+
     let name = |name: &GeneralName<'_>| {
         if let GeneralName::IPAddress(bytes) = name {
             return address(bytes).map(|address| address.to_string());
@@ -64,6 +65,7 @@ pub fn read(der: &[u8]) -> Option<Facts> {
             None
         }
     };
+
     let names = certificate.subject_alternative_name().ok()?;
     let wall_ms = |at: ASN1Time| u64::try_from(at.timestamp()).unwrap_or(0) * 1000;
     Some(Facts {

@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use super::rights::{self, Area, Subject};
 use super::scope::{Need, Scope};
 
-/// Stands for the device's id in a pattern.
+/// The placeholder for the device's id in a pattern.
 pub const ID: &str = "{id}";
 pub const ID_BYTES_MAX: usize = 128;
-/// An invalid token is checked against each key.
+/// The most keys of a fleet. The limit is low because an invalid token is checked against each key.
 pub const KEYS_MAX: usize = 8;
-/// For reading, and as many for writing.
+/// The most patterns for reading, and as many for writing.
 pub const PATTERNS_MAX: usize = 16;
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
 /// Bytes that one device may write in an hour at one machine.
 pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
-/// The largest value must fit.
+/// The smallest volume, into which the largest value must fit.
 const VOLUME_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
 /// A device may send this much time's worth of requests at once, as after an outage.
@@ -72,28 +72,34 @@ pub struct Device {
     pub sites: Option<Vec<String>>,
     /// The index in `definition` of the key that signed its token.
     pub key: usize,
-    /// As it was when the token was checked.
+    /// The fleet's definition as it was when the token was checked.
     pub definition: Arc<Definition>,
 }
 
 /// A slash ends the id in every pattern, so an id without one reaches no key of another id. The
 /// error does not repeat the id.
 pub fn check_id(id: &str) -> Result<(), String> {
-    let is_good = (1..=ID_BYTES_MAX).contains(&id.len())
+    let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
         && !id.contains(|c: char| c == '/' || c.is_control());
-    is_good.then_some(()).ok_or_else(|| {
-        format!("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character")
-    })
+    if !is_valid {
+        return Err(format!(
+            "a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character"
+        ));
+    }
+    Ok(())
 }
 
 /// Checks the name to which a token can be bound.
 pub fn check_site_name(name: &str) -> Result<(), String> {
     let is_plain =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
-    let is_good = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
-    is_good.then_some(()).ok_or_else(|| {
-        format!("a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`")
-    })
+    let is_valid = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
+    if !is_valid {
+        return Err(format!(
+            "a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`"
+        ));
+    }
+    Ok(())
 }
 
 impl PublicKey {
@@ -120,30 +126,32 @@ impl Pattern {
         let (head, tail) = text
             .split_once(ID)
             .map_or((text, None), |(head, tail)| (head, Some(tail)));
-        let wrong = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
+        let invalid = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
+
         if text.len() > 2 * ID_BYTES_MAX {
-            return wrong("it has more than 256 bytes");
+            return invalid("it has more than 256 bytes");
         }
         if [head, tail.unwrap_or_default()]
             .iter()
             .any(|part| part.contains(['{', '}']))
         {
-            return wrong("it may have `{id}` once, and no other braces");
+            return invalid("it may have `{id}` once, and no other braces");
         }
         if text.starts_with(rights::SINK) {
-            return wrong("a device cannot pull a sink; make a token with `--only sink:NAME`");
+            return invalid("a device cannot pull a sink; make a token with `--only sink:NAME`");
         }
         if tail.is_some() && text.starts_with(rights::DOCUMENT) {
-            return wrong("a document is the same for all devices, so its name has no `{id}`");
+            return invalid("a document is the same for all devices, so its name has no `{id}`");
         }
         if tail.is_some() && !head.contains('/') {
-            return wrong("it begins with a bucket and a slash, such as `readings/{id}/`");
+            return invalid("it begins with a bucket and a slash, such as `readings/{id}/`");
         }
         if tail.is_some_and(|tail| !tail.is_empty() && !tail.starts_with('/')) {
-            return wrong(
+            return invalid(
                 "a slash or the end must follow `{id}`, or one id could reach the keys of another",
             );
         }
+
         Ok(Self {
             head: Area::parse(head)?,
             tail: tail.map(str::to_owned),
@@ -173,19 +181,25 @@ impl Pattern {
     }
 
     fn covers(&self, id: &str, bucket: &str, target: Target<'_>) -> bool {
-        let rest = target
-            .bytes()
-            .strip_prefix(self.head.prefix.as_bytes())
-            .filter(|_| self.head.bucket == bucket);
-        let Some(tail) = &self.tail else {
-            return rest.is_some();
+        if self.head.bucket != bucket {
+            return false;
+        }
+        let Some(rest) = target.bytes().strip_prefix(self.head.prefix.as_bytes()) else {
+            return false;
         };
-        rest.and_then(|rest| rest.strip_prefix(id.as_bytes()))
-            .is_some_and(|rest| match target {
-                _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
-                Target::Key(_) => rest.is_empty(),
-                Target::Prefix(_) => false,
-            })
+
+        let Some(tail) = &self.tail else {
+            return true;
+        };
+        let Some(rest) = rest.strip_prefix(id.as_bytes()) else {
+            return false;
+        };
+
+        match target {
+            _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
+            Target::Key(_) => rest.is_empty(),
+            Target::Prefix(_) => false,
+        }
     }
 
     /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in
@@ -208,7 +222,8 @@ impl fmt::Display for Pattern {
 impl Definition {
     /// Whether this definition can refuse a request that `old` accepts.
     pub fn restricts(&self, old: &Self) -> bool {
-        let drops = |old: &[Pattern], new: &[Pattern]| old.iter().any(|it| !new.contains(it));
+        let drops =
+            |old: &[Pattern], new: &[Pattern]| old.iter().any(|pattern| !new.contains(pattern));
         self.rate < old.rate
             || old.keys.iter().any(|key| !self.keys.contains(key))
             || drops(&old.read, &self.read)
@@ -234,7 +249,7 @@ impl Definition {
         if let Some(pattern) = self
             .write
             .iter()
-            .find(|it| matches!(it.head.subject(), Subject::Document(_)))
+            .find(|pattern| matches!(pattern.head.subject(), Subject::Document(_)))
         {
             return Err(format!("write: a device can only read `{pattern}`"));
         }
@@ -243,10 +258,10 @@ impl Definition {
                 "a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"
             ));
         }
-        (1..=RATE_MAX)
-            .contains(&self.rate)
-            .then_some(())
-            .ok_or_else(|| format!("rate: 1 to {RATE_MAX} requests a second"))
+        if !(1..=RATE_MAX).contains(&self.rate) {
+            return Err(format!("rate: 1 to {RATE_MAX} requests a second"));
+        }
+        Ok(())
     }
 }
 
@@ -263,20 +278,21 @@ impl Device {
             .any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
-    /// Whether the definition `now` still has the device's key and all its patterns.
-    pub fn is_kept_by(&self, now: &Arc<Definition>) -> bool {
+    /// Whether the definition `current` still has the device's key and all its patterns.
+    pub fn is_kept_by(&self, current: &Arc<Definition>) -> bool {
         let before = &self.definition;
-        let has_all = |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it));
-        Arc::ptr_eq(before, now)
+        let has_all =
+            |old: &[Pattern], new: &[Pattern]| old.iter().all(|pattern| new.contains(pattern));
+        Arc::ptr_eq(before, current)
             || (before
                 .keys
                 .get(self.key)
-                .is_some_and(|key| now.keys.contains(key))
-                && has_all(&before.read, &now.read)
-                && has_all(&before.write, &now.write))
+                .is_some_and(|key| current.keys.contains(key))
+                && has_all(&before.read, &current.read)
+                && has_all(&before.write, &current.write))
     }
 
-    /// What it may read and write, for a refusal.
+    /// Describes what the device may read and write, for the message of a refusal.
     pub fn in_words(&self) -> String {
         let list = |patterns: &[Pattern]| match patterns {
             [] => "nothing".to_owned(),
@@ -318,7 +334,7 @@ impl Pace {
     }
 }
 
-/// 0 means no limit.
+/// Checks a fleet's hourly volume, where 0 means no limit.
 pub fn check_volume(bytes_per_hour: u64) -> Result<(), String> {
     if bytes_per_hour == 0 || bytes_per_hour >= VOLUME_MIN {
         return Ok(());
@@ -343,6 +359,7 @@ impl Volume {
             .level
             .saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
         self.at_ms = self.at_ms.max(now_ms);
+
         if let Some(over) = self.level.checked_sub(per_hour * HOUR_MS) {
             return Err(u64::try_from(over / per_hour / 1000 + 1).unwrap_or(u64::MAX));
         }

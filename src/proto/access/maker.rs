@@ -36,14 +36,14 @@ impl IssuingAdmin {
 
     /// The maker of an invite; `None` if the audit log no longer has its entry.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let wanted = invite_reference(invite);
+        let expected = invite_reference(invite);
         let (entry, stamp) =
             state
                 .access_audit
                 .entries()
                 .rev()
                 .find_map(|entry| match &entry.record.detail {
-                    Some(Detail::Invite { reference, stamp }) if *reference == wanted => {
+                    Some(Detail::Invite { reference, stamp }) if *reference == expected => {
                         Some((entry, stamp.clone()))
                     }
                     _ => None,
@@ -104,8 +104,8 @@ pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
         ResourceKind::User
     };
     let maker = kind.named(&entry.by.name);
-    let is_removed =
-        later.any(|it| it.outcome == Outcome::Removed && it.record.resources.contains(&maker));
+    let is_removed = later
+        .any(|later| later.outcome == Outcome::Removed && later.record.resources.contains(&maker));
 
     let has_access = match entry.by.via {
         Via::Local => return false,

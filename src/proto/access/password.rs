@@ -13,7 +13,7 @@ const COMMON: &str = include_str!("../../../static/common-passwords.txt");
 const PRODUCT: &str = "ringfort";
 
 /// Up to this many digits and marks around a common word, such as `2026!`, leave it common.
-const DRESSING_MAX: usize = 5;
+const AFFIX_CHARS_MAX: usize = 5;
 
 /// The alphabet and keyboard rows. A walk along one is easy to guess.
 const WALKS: [&str; 6] = [
@@ -35,6 +35,7 @@ pub fn check(name: &str, password: &str) -> Result<(), String> {
             "it has {PASSWORD_CHARS_MIN} characters at least and {PASSWORD_BYTES_MAX} bytes at most"
         ));
     }
+
     let refused = |reason: &str| Err(format!("{reason}; take several unrelated words"));
     let plain = password.to_lowercase();
     if is_common(&plain) {
@@ -43,6 +44,7 @@ pub fn check(name: &str, password: &str) -> Result<(), String> {
     if is_pattern(&plain) {
         return refused("it repeats itself or follows a row of keys");
     }
+
     let mut without_known = plain.replace(PRODUCT, "");
     if name.chars().count() > 2 {
         without_known = without_known.replace(&name.to_lowercase(), "");
@@ -63,20 +65,21 @@ fn is_common(plain: &str) -> bool {
     if is_listed(plain) {
         return true;
     }
-    let readings = [straight(plain), undressed(plain)];
+
+    let readings = [strip_affixes(plain), decode_look_alikes(plain)];
     readings.iter().any(|word| {
-        let dressing = plain.chars().count().saturating_sub(word.chars().count());
-        dressing <= DRESSING_MAX && !word.is_empty() && is_listed(word)
+        let affix_chars = plain.chars().count().saturating_sub(word.chars().count());
+        affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_listed(word)
     })
 }
 
 /// Strips digits and marks from both ends.
-fn straight(plain: &str) -> String {
+fn strip_affixes(plain: &str) -> String {
     plain.trim_matches(|c: char| !c.is_alphabetic()).to_owned()
 }
 
-/// Strips them from the end, and reads look-alikes as letters.
-fn undressed(plain: &str) -> String {
+/// Strips digits and marks from the end, and reads look-alikes as letters.
+fn decode_look_alikes(plain: &str) -> String {
     let end = plain.trim_end_matches(|c: char| !c.is_alphabetic());
     let letter = |c: char| match c {
         '0' => 'o',

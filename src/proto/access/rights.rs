@@ -99,7 +99,7 @@ impl fmt::Display for Area {
 #[serde(from = "Vec<Right>", into = "Vec<Right>")]
 pub struct Rights {
     pub scopes: Vec<Scope>,
-    /// The data that it reaches; empty for all.
+    /// The data that the token reaches. An empty list means all data.
     pub only: Vec<Area>,
 }
 
@@ -142,6 +142,7 @@ impl Rights {
                 "a token is limited to {TOKEN_AREAS_MAX} parts of the data at most, of {TOKEN_AREAS_BYTES_MAX} bytes together"
             ));
         }
+
         match self.scopes.iter().find(|scope| !scope.is_about_data()) {
             Some(scope) if !self.only.is_empty() => Err(format!(
                 "the scope {} opens more than data, so it cannot be limited to {}; leave out one of them",

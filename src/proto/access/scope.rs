@@ -110,7 +110,7 @@ pub enum Need {
     Data,
     /// Seeing the routing table.
     ReadRoutes,
-    /// Replacing it.
+    /// Replacing the routing table.
     Routes,
     /// Seeing how the cluster runs.
     Observe,

@@ -13,9 +13,10 @@ use crate::control::{State, User};
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 
-/// Begins what stands in the place of such a user's password hash. No password matches it.
+/// The prefix of the text that stands in place of such a user's password hash. No password matches
+/// it.
 const MARK: &str = "!oidc:";
-/// Digits of the mark that tell two people of one name apart.
+/// The number of digits of the mark that distinguish two people with the same name.
 const SUFFIX_DIGITS: usize = 8;
 
 /// A group's name may have spaces and `=`, so a wrong separator would make one group of two grants.
@@ -35,7 +36,7 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
             .filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
-    let wrong = |item| {
+    let invalid = |item| {
         format!(
             "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
             scope::in_words(&Scope::ALL)
@@ -43,8 +44,8 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
     };
     text.split(',')
         .map(str::trim)
-        .filter(|it| !it.is_empty())
-        .map(|it| grant(it).ok_or_else(|| wrong(it)))
+        .filter(|item| !item.is_empty())
+        .map(|item| grant(item).ok_or_else(|| invalid(item)))
         .collect()
 }
 
@@ -72,6 +73,7 @@ pub fn basis_of_rights(state: &State, user: &User) -> String {
     if !user.is_of_provider() || state.level() < Level::FOUR {
         return String::new();
     }
+
     let value = |key: &&str| state.sections.settings.get(*key).map_or("", Secret::reveal);
     Vec::from_iter(PROVIDER_SETTINGS.iter().chain(&["oidc_scopes"]).map(value)).join("\n")
 }
@@ -80,7 +82,7 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
     let is_granted = |scope: &Scope| {
         grants
             .iter()
-            .any(|(group, of)| of == scope && groups.contains(group))
+            .any(|(group, granted)| granted == scope && groups.contains(group))
     };
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
@@ -158,13 +160,13 @@ pub fn groups_among(all: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGr
         })
 }
 
-/// AD FS has only the last two.
+/// The claims that may hold a user's name, in order of preference. AD FS has only the last two.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "upn", "unique_name"];
 
 pub fn name_among(all: &[Value]) -> Option<&str> {
     NAME_CLAIMS.iter().find_map(|name| {
         all.iter()
-            .find_map(|claims| claims.get(name)?.as_str().filter(|it| !it.is_empty()))
+            .find_map(|claims| claims.get(name)?.as_str().filter(|value| !value.is_empty()))
     })
 }
 
@@ -216,8 +218,8 @@ impl User {
     }
 }
 
-/// The name that this person has, or else a free one like `wish`.
-pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
+/// Returns the name that this person already has, or else a free one like `preferred_name`.
+pub fn user_name(state: &State, mark: &str, preferred_name: &str) -> Option<String> {
     if let Some((name, _)) = state
         .users
         .iter()
@@ -225,6 +227,7 @@ pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
     {
         return Some(name.clone());
     }
+
     let plain = |c: char| {
         if c.is_ascii_alphanumeric() || "._-@".contains(c) {
             c
@@ -232,15 +235,20 @@ pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
             '_'
         }
     };
-    let name: String = wish
+    let name: String = preferred_name
         .chars()
         .map(plain)
         .take(NAME_BYTES_MAX - SUFFIX_DIGITS - 1)
         .collect();
     let longer = format!("{name}-{}", mark.strip_prefix(MARK)?.get(..SUFFIX_DIGITS)?);
+
     // A name of dots alone cannot stand in a URL's path.
     let is_free = |name: &String| {
-        name.contains(|c| c != '.') && !state.users.keys().any(|it| it.eq_ignore_ascii_case(name))
+        name.contains(|c| c != '.')
+            && !state
+                .users
+                .keys()
+                .any(|taken| taken.eq_ignore_ascii_case(name))
     };
     [name, longer].into_iter().find(is_free)
 }

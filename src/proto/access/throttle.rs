@@ -16,6 +16,7 @@ pub type Key = [u8; 16];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
+    /// The number of failures that cost no wait.
     pub free: u32,
     /// The wait after the first failure that is not free.
     pub first_ms: u64,
@@ -37,7 +38,7 @@ impl Rule {
 /// The free failures are used up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wait {
-    /// Until the next attempt is allowed.
+    /// The milliseconds until the next attempt is allowed.
     pub ms: u64,
 }
 
@@ -52,7 +53,7 @@ struct Record {
 #[derive(Debug)]
 pub struct Throttle {
     records: BTreeMap<Key, Record>,
-    /// By the number of the last touch, oldest first.
+    /// The keys by the number of their last update, oldest first.
     order: BTreeMap<u64, Key>,
     touches: u64,
     records_max: usize,
@@ -82,6 +83,7 @@ impl Throttle {
                 ms: free_at_ms - now_ms,
             });
         }
+
         for (key, rule) in keys {
             let failures = self
                 .record(key, now_ms)
@@ -101,7 +103,7 @@ impl Throttle {
         Ok(())
     }
 
-    /// Takes one attempt back: it succeeded, or was not carried out.
+    /// Stops counting one attempt, because it succeeded or was not carried out.
     pub fn take_back(&mut self, key: &Key) {
         if let Some(record) = self.records.get_mut(key) {
             record.failures = record.failures.saturating_sub(1);
@@ -131,6 +133,7 @@ impl Throttle {
             self.order.remove(&before.touched);
         }
         self.order.insert(self.touches, key);
+
         while self.records.len() > self.records_max {
             let Some((_, oldest)) = self.order.pop_first() else {
                 return;

@@ -14,10 +14,10 @@ use ringfort_base::id::{BucketId, PartitionId};
 pub const TAKEOVER_MS: u64 = 2000;
 /// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
 const POSTPONED_MS: u64 = 5000;
-/// An entry that has failed alone waits longer than its partition, so that later entries get their
-/// turn.
-const SET_BACK_MS: u64 = 3 * POSTPONED_MS;
-/// Open and confirmed leases, for one sink on one node.
+/// An entry that has failed alone waits longer than its partition, so that later entries are sent
+/// first.
+const ENTRY_BACKOFF_MS: u64 = 3 * POSTPONED_MS;
+/// The most leases, open or confirmed, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
 /// A log, as the control state describes it.
@@ -34,11 +34,12 @@ pub struct Log {
 /// An entry on its way to a sink.
 pub type Item = (SinkId, EntryId);
 
+/// The entries of one segment that are on this node's disk.
 #[derive(Debug, Default)]
-struct Shelf {
+struct HeldSegment {
     held: Tally,
     bytes: u64,
-    /// Its progress was read by quorum since this node began to send it.
+    /// Whether the progress was read by quorum since this node began to send the segment.
     is_read: bool,
     /// When an entry last got an outcome, by the wall clock.
     active_ms: u64,
@@ -65,7 +66,7 @@ pub struct Backlog {
     /// An entry may arrive before this node learns of its log. Only an unknown log below this id is
     /// a removed one.
     next_log: Option<BucketId>,
-    shelves: BTreeMap<Segment, Shelf>,
+    segments: BTreeMap<Segment, HeldSegment>,
     bytes: BTreeMap<BucketId, u64>,
     /// The partitions of which this node is the first live owner, and from when it may send them,
     /// by the steady clock.
@@ -81,37 +82,47 @@ pub struct Backlog {
     open: BTreeMap<SinkId, BTreeSet<Segment>>,
     leases: BTreeMap<String, BTreeMap<u64, Lease>>,
     /// For each sink, which of its buckets comes first in the next batch.
-    turns: BTreeMap<String, usize>,
-    /// Until when, by the steady clock.
+    rotations: BTreeMap<String, usize>,
+    /// Until when each partition is postponed for a sink, by the steady clock.
     postponed: BTreeMap<(SinkId, PartitionId), u64>,
-    set_back: BTreeMap<Item, u64>,
+    backoffs: BTreeMap<Item, u64>,
 }
 
 impl Backlog {
-    /// Follows the control state and the members. `leads` has the time from which a newly led
-    /// partition may be sent.
+    /// Adopts the current logs and the partitions that this node leads. `leads` has the time from
+    /// which a newly led partition may be sent.
     pub fn arrange(
         &mut self,
         logs: BTreeMap<BucketId, Log>,
         next_log: BucketId,
         mut leads: BTreeMap<(BucketId, PartitionId), u64>,
     ) {
-        leads.iter_mut().for_each(|(part, from_ms)| {
-            *from_ms = self.leads.get(part).copied().unwrap_or(*from_ms)
-        });
+        for (partition, from_ms) in &mut leads {
+            if let Some(known_ms) = self.leads.get(partition) {
+                *from_ms = *known_ms;
+            }
+        }
+
         if (&logs, &leads) == (&self.logs, &self.leads) {
             return;
         }
+
         self.next_log = Some(next_log);
         let exists = |log: &BucketId| logs.contains_key(log) || *log >= next_log;
-        self.shelves.retain(|segment, _| exists(&segment.bucket));
+        self.segments.retain(|segment, _| exists(&segment.bucket));
         self.bytes.retain(|log, _| exists(log));
+
         let before = std::mem::replace(&mut self.leads, leads);
-        (self.logs, self.open, self.unread) = (logs, BTreeMap::new(), BTreeSet::new());
-        for segment in self.shelves.keys().copied().collect::<Vec<_>>() {
+        self.logs = logs;
+        self.open = BTreeMap::new();
+        self.unread = BTreeSet::new();
+
+        for segment in self.segments.keys().copied().collect::<Vec<_>>() {
             if !before.contains_key(&(segment.bucket, segment.partition)) {
-                self.shelves.entry(segment).or_default().is_read = false;
-                self.changed.extend(self.leads(segment).then_some(segment));
+                self.segments.entry(segment).or_default().is_read = false;
+                if self.leads(segment) {
+                    self.changed.insert(segment);
+                }
             }
             self.reopen(segment);
         }
@@ -127,26 +138,27 @@ impl Backlog {
     }
 
     fn reopen(&mut self, segment: Segment) {
-        let Some(shelf) = self.shelves.get(&segment).filter(|_| self.leads(segment)) else {
+        if !self.leads(segment) {
+            return;
+        }
+        let Some(held_segment) = self.segments.get(&segment) else {
             return;
         };
-        if !shelf.is_read {
+
+        if !held_segment.is_read {
             self.unread.insert(segment);
         }
-        for sink in self
-            .logs
-            .get(&segment.bucket)
-            .into_iter()
-            .flat_map(|log| log.sinks.iter())
-        {
-            self.open.entry(sink).or_default().insert(segment);
+        if let Some(log) = self.logs.get(&segment.bucket) {
+            for sink in log.sinks.iter() {
+                self.open.entry(sink).or_default().insert(segment);
+            }
         }
     }
 
     /// Records that this node's disk holds an object of this size in this slot.
     pub fn stored(&mut self, slot: Slot, bytes: u64) {
         let segment = match slot {
-            Slot::Progress(segment) if self.shelves.contains_key(&segment) => segment,
+            Slot::Progress(segment) if self.segments.contains_key(&segment) => segment,
             Slot::Progress(_) => return,
             Slot::Entry(id)
                 if !self.knows(id.segment.bucket) && Some(id.segment.bucket) < self.next_log =>
@@ -154,10 +166,10 @@ impl Backlog {
                 return;
             }
             Slot::Entry(EntryId { segment, number }) => {
-                let shelf = self.shelves.entry(segment).or_default();
-                if !shelf.held.contains(number) {
-                    shelf.held.add(number);
-                    shelf.bytes += bytes;
+                let held_segment = self.segments.entry(segment).or_default();
+                if !held_segment.held.contains(number) {
+                    held_segment.held.add(number);
+                    held_segment.bytes += bytes;
                     *self.bytes.entry(segment.bucket).or_default() += bytes;
                 }
                 self.reopen(segment);
@@ -167,23 +179,26 @@ impl Backlog {
         self.changed.insert(segment);
     }
 
-    /// This node's disk no longer holds this entry. It counts as one of average size.
+    /// Records that this node's disk no longer holds this entry, which is assumed to be of average
+    /// size.
     pub fn removed(&mut self, EntryId { segment, number }: EntryId) {
-        let Some(shelf) = self
-            .shelves
+        let Some(held_segment) = self
+            .segments
             .get_mut(&segment)
-            .filter(|shelf| shelf.held.contains(number))
+            .filter(|held_segment| held_segment.held.contains(number))
         else {
             return;
         };
-        let bytes = shelf.bytes / shelf.held.count();
-        shelf.held.remove(number);
-        shelf.bytes -= bytes;
+
+        let bytes = held_segment.bytes / held_segment.held.count();
+        held_segment.held.remove(number);
+        held_segment.bytes -= bytes;
         self.bytes
             .entry(segment.bucket)
             .and_modify(|all| *all -= bytes);
-        if shelf.held.is_empty() {
-            self.shelves.remove(&segment);
+
+        if held_segment.held.is_empty() {
+            self.segments.remove(&segment);
             self.unread.remove(&segment);
         }
     }
@@ -193,17 +208,20 @@ impl Backlog {
         std::mem::take(&mut self.changed)
     }
 
-    /// Takes the progress that this node's disk holds.
+    /// Merges the progress that this node's disk holds, and schedules the removal of the entries
+    /// that are done.
     pub fn learn(&mut self, segment: Segment, stored: &Progress) {
         let Some(done) = self
-            .shelves
+            .segments
             .get(&segment)
-            .map(|shelf| shelf.held.common(stored.done()))
+            .map(|held_segment| held_segment.held.common(stored.done()))
         else {
             return;
         };
-        self.sweeps
-            .extend((!done.is_empty()).then_some((segment, done)));
+
+        if !done.is_empty() {
+            self.sweeps.insert(segment, done);
+        }
         if self.leads(segment) {
             self.ledger.learn(segment, stored);
             self.reopen(segment);
@@ -211,20 +229,20 @@ impl Backlog {
     }
 
     /// Entries to remove from this node's disk. If that fails, pass their segment to
-    /// [`Self::look_again`].
+    /// [`Self::recheck_segment`].
     pub fn take_done(&mut self) -> Option<(Segment, Tally)> {
         self.sweeps.pop_first()
     }
 
-    pub fn look_again(&mut self, segment: Segment) {
+    pub fn recheck_segment(&mut self, segment: Segment) {
         self.changed.insert(segment);
     }
 
     /// Segments to pass to [`Self::read`], the oldest first.
     pub fn unread(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
-        let is_due = move |it: &Segment| {
+        let is_due = move |segment: &Segment| {
             self.leads
-                .get(&(it.bucket, it.partition))
+                .get(&(segment.bucket, segment.partition))
                 .is_some_and(|from| *from <= now_ms)
         };
         self.unread.iter().copied().filter(is_due)
@@ -233,14 +251,15 @@ impl Backlog {
     /// Takes the progress from a quorum read, and its write time. Without it a node that was away
     /// would resend what others sent.
     pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
-        let Some(shelf) = self
-            .shelves
-            .get_mut(&segment)
-            .filter(|_| self.unread.remove(&segment))
-        else {
+        let Some(held_segment) = self.segments.get_mut(&segment) else {
             return;
         };
-        (shelf.is_read, shelf.active_ms) = (true, written_ms);
+        if !self.unread.remove(&segment) {
+            return;
+        }
+
+        held_segment.is_read = true;
+        held_segment.active_ms = written_ms;
         self.ledger.learn(segment, progress);
         self.ledger.saved(segment, progress);
     }
@@ -255,24 +274,29 @@ impl Backlog {
         skipped: &[Item],
         now_ms: u64,
     ) -> Vec<Item> {
-        let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
+        let mut excluded: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
         let leased = leases
             .filter(|lease| now_ms < lease.until_ms)
             .flat_map(|lease| &lease.items);
-        self.set_back.retain(|_, until_ms| now_ms < *until_ms);
-        for (feed, id) in leased.chain(skipped).chain(self.set_back.keys()) {
-            out.entry((*feed, id.segment)).or_default().add(id.number);
+        self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
+        for (feed, id) in leased.chain(skipped).chain(self.backoffs.keys()) {
+            excluded
+                .entry((*feed, id.segment))
+                .or_default()
+                .add(id.number);
         }
+
         self.postponed.retain(|_, until_ms| now_ms < *until_ms);
         let mut queues: Vec<_> = feeds
             .iter()
-            .map(|feed| self.oldest(*feed, limit, &out))
+            .map(|feed| self.oldest(*feed, limit, &excluded))
             .collect();
         queues.retain(|queue| !queue.is_empty());
-        let turn = self.turns.entry(sink.to_owned()).or_default();
-        *turn = turn.wrapping_add(1);
-        let first = turn.checked_rem(queues.len()).unwrap_or(0);
+
+        let rotation = self.rotations.entry(sink.to_owned()).or_default();
+        *rotation = rotation.wrapping_add(1);
+        let first = rotation.checked_rem(queues.len()).unwrap_or(0);
         queues.rotate_left(first);
         let rounds = queues.iter().map(Vec::len).max().unwrap_or(0);
         (0..rounds)
@@ -286,21 +310,29 @@ impl Backlog {
         &mut self,
         feed: SinkId,
         limit: usize,
-        out: &BTreeMap<(SinkId, Segment), Tally>,
+        excluded: &BTreeMap<(SinkId, Segment), Tally>,
     ) -> Vec<Item> {
         let open = self.open.entry(feed).or_default();
-        let is_due = |it: &Segment| {
-            !self.unread.contains(it) && !self.postponed.contains_key(&(feed, it.partition))
+        let is_due = |segment: &Segment| {
+            !self.unread.contains(segment)
+                && !self.postponed.contains_key(&(feed, segment.partition))
         };
+
         let mut items = Vec::new();
         let mut closed = Vec::new();
         for segment in open.iter().copied().filter(is_due) {
-            let held = self.shelves.get(&segment).map(|shelf| &shelf.held);
+            let held = self
+                .segments
+                .get(&segment)
+                .map(|held_segment| &held_segment.held);
             let waiting = held
                 .map(|held| self.ledger.waiting(feed, segment, held))
                 .unwrap_or_default();
-            closed.extend(waiting.is_empty().then_some(segment));
-            let free = waiting.without(out.get(&(feed, segment)).unwrap_or(&Tally::default()));
+            if waiting.is_empty() {
+                closed.push(segment);
+            }
+
+            let free = waiting.without(excluded.get(&(feed, segment)).unwrap_or(&Tally::default()));
             items.extend(
                 free.iter()
                     .take(limit - items.len())
@@ -310,6 +342,7 @@ impl Backlog {
                 break;
             }
         }
+
         for segment in &closed {
             open.remove(segment);
         }
@@ -326,9 +359,9 @@ impl Backlog {
     /// Whether this node has to send this entry.
     pub fn is_waiting(&self, (feed, EntryId { segment, number }): Item) -> bool {
         let is_held = self
-            .shelves
+            .segments
             .get(&segment)
-            .is_some_and(|shelf| shelf.held.contains(number));
+            .is_some_and(|held_segment| held_segment.held.contains(number));
         is_held
             && self.leads(segment)
             && !self
@@ -337,7 +370,7 @@ impl Backlog {
                 .is_empty()
     }
 
-    /// The entries of a lease. None if it is not known.
+    /// Returns the entries of a lease, or `None` if the lease is unknown.
     pub fn leased(&self, sink: &str, id: u64) -> Option<&[Item]> {
         Some(&self.leases.get(sink)?.get(&id)?.items)
     }
@@ -351,11 +384,14 @@ impl Backlog {
             .and_then(|leases| leases.get_mut(&id))
         {
             if let ([alone], [_]) = (items, lease.items.as_slice()) {
-                self.set_back.insert(*alone, now_ms + SET_BACK_MS);
+                self.backoffs.insert(*alone, now_ms + ENTRY_BACKOFF_MS);
             }
             lease.items.retain(|item| !items.contains(item));
         }
-        items.iter().for_each(|item| self.postpone(*item, now_ms));
+
+        for item in items {
+            self.postpone(*item, now_ms);
+        }
     }
 
     /// Leases entries to a consumer. Returns false if too many leases are open.
@@ -374,17 +410,18 @@ impl Backlog {
             let ended = leases
                 .iter()
                 .filter(|(_, lease)| lease.until_ms <= now_ms)
-                .min_by_key(|(_, it)| it.until_ms);
+                .min_by_key(|(_, lease)| lease.until_ms);
             let Some(ended) = ended.map(|(id, _)| *id) else {
                 return false;
             };
             leases.remove(&ended);
         }
+
         leases.insert(id, Lease { items, until_ms });
         true
     }
 
-    /// Ends a lease, and returns the entries that it still has. None if it is not known.
+    /// Ends a lease and returns its remaining entries, or `None` if the lease is unknown.
     pub fn end_lease(&mut self, sink: &str, id: u64, now_ms: u64) -> Option<Vec<Item>> {
         let lease = self.leases.get_mut(sink)?.get_mut(&id)?;
         lease.until_ms = now_ms;
@@ -393,40 +430,45 @@ impl Backlog {
 
     pub fn keep_leases_of(&mut self, exists: impl Fn(&str) -> bool) {
         self.leases.retain(|sink, _| exists(sink));
-        self.turns.retain(|sink, _| exists(sink));
+        self.rotations.retain(|sink, _| exists(sink));
     }
 
-    pub fn record(&mut self, (sink, id): Item, outcome: Outcome, why: &str, wall_ms: u64) {
-        self.ledger.record(sink, id, outcome, why);
-        self.shelves
+    pub fn record(&mut self, (sink, id): Item, outcome: Outcome, reason: &str, wall_ms: u64) {
+        self.ledger.record(sink, id, outcome, reason);
+        self.segments
             .entry(id.segment)
-            .and_modify(|shelf| shelf.active_ms = wall_ms);
+            .and_modify(|held_segment| held_segment.active_ms = wall_ms);
     }
 
     /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space
     /// keeps nothing.
     pub fn retire(&mut self, wall_ms: u64, is_short: bool) {
-        for (segment, shelf) in self.shelves.iter().filter(|(_, shelf)| shelf.is_read) {
+        for (segment, held_segment) in self
+            .segments
+            .iter()
+            .filter(|(_, held_segment)| held_segment.is_read)
+        {
             if let Some(log) = self.logs.get(&segment.bucket)
                 && self
                     .leads
                     .contains_key(&(segment.bucket, segment.partition))
-                && (is_short || wall_ms.abs_diff(shelf.active_ms) >= log.keep_ms)
+                && (is_short || wall_ms.abs_diff(held_segment.active_ms) >= log.keep_ms)
             {
-                self.ledger.retire(*segment, &shelf.held, &log.sinks);
+                self.ledger.retire(*segment, &held_segment.held, &log.sinks);
             }
         }
+
         let Self {
             ledger,
             logs,
-            shelves,
+            segments,
             leads,
             ..
         } = self;
-        ledger.retain(|it, is_unsaved| {
-            let is_led =
-                leads.contains_key(&(it.bucket, it.partition)) && shelves.contains_key(&it);
-            is_led || is_unsaved && logs.contains_key(&it.bucket)
+        ledger.retain(|segment, is_unsaved| {
+            let is_led = leads.contains_key(&(segment.bucket, segment.partition))
+                && segments.contains_key(&segment);
+            is_led || is_unsaved && logs.contains_key(&segment.bucket)
         });
     }
 
@@ -448,20 +490,20 @@ impl Backlog {
 
     /// Bytes of the entries that were logged from this hour on.
     pub fn bytes_since(&self, hour: u64) -> u64 {
-        self.shelves
+        self.segments
             .iter()
             .rev()
-            .take_while(|(it, _)| it.hour >= hour)
-            .map(|(_, shelf)| shelf.bytes)
+            .take_while(|(segment, _)| segment.hour >= hour)
+            .map(|(_, held_segment)| held_segment.bytes)
             .sum()
     }
 
     /// What this node holds of a log, the oldest first.
     pub fn held(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
-        self.shelves
+        self.segments
             .iter()
-            .filter(move |(it, _)| it.bucket == log)
-            .map(|(segment, shelf)| (*segment, &shelf.held))
+            .filter(move |(segment, _)| segment.bucket == log)
+            .map(|(segment, held_segment)| (*segment, &held_segment.held))
     }
 
     fn led(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
@@ -524,6 +566,7 @@ impl Backlog {
             let waiting = progress.waiting(feed, held);
             count.waiting += waiting.count();
             count.parked += progress.parked(feed).without(&waiting).count();
+
             if count
                 .oldest
                 .first()

@@ -15,7 +15,7 @@ pub enum Cause {
     /// A retry of the same request has the same operation id.
     Write(OpId),
     Copy,
-    /// It came from the second site, and is not sent back.
+    /// The change came from the second site, and is not sent back.
     Site,
 }
 
@@ -65,15 +65,15 @@ impl Change {
 
     /// The size of its key and value.
     pub fn bytes(&self) -> usize {
-        self.key.0.len()
-            + if let Content::Value { body, .. } = &self.version.content {
-                body.0.len()
-            } else {
-                0
-            }
+        let value_bytes = if let Content::Value { body, .. } = &self.version.content {
+            body.0.len()
+        } else {
+            0
+        };
+        self.key.0.len() + value_bytes
     }
 
-    /// Without a checksum: the object around it has one.
+    /// Encodes the change without a checksum, because the enclosing object has one.
     pub fn encode(&self) -> Blob {
         let mut bytes = Vec::with_capacity(160 + self.bytes());
         ringfort_base::codec::append(&mut bytes, &(VERSION, self));
@@ -81,9 +81,8 @@ impl Change {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes)
-            .ok()
-            .and_then(|(version, change): (u8, Self)| (version == VERSION).then_some(change))
+        let (version, change): (u8, Self) = postcard::from_bytes(bytes).ok()?;
+        (version == VERSION).then_some(change)
     }
 
     pub fn of(entry: &Object) -> Option<Self> {

@@ -1,11 +1,11 @@
-//! Decides which batch a sender posts next, and what the receiver's answer means. One batch is open
-//! at a time.
+//! Decides which batch a sender posts next, and what the receiver's response means. One batch is
+//! open at a time.
 
 use super::progress::Outcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 30_000;
-/// Each search for a batch scans all of them.
+/// The number of suspects is limited because each search for a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
 /// A failed retry pauses the sender, so retries are rare while other entries wait.
 const SUSPECT_EVERY_MS: u64 = 10_000;
@@ -34,7 +34,7 @@ impl Answer {
     }
 }
 
-/// For one sink on one node. `E` names an entry.
+/// The delivery state of one sink on one node. `E` identifies an entry.
 #[derive(Debug)]
 pub struct Delivery<E> {
     open: Option<Vec<E>>,
@@ -61,24 +61,29 @@ impl<E> Delivery<E> {
         if self.open.is_some() || now_ms < self.not_before_ms {
             return None;
         }
-        self.open =
-            Some(self.halves.pop().unwrap_or_else(waiting)).filter(|batch| !batch.is_empty());
+
+        let batch = self.halves.pop().unwrap_or_else(waiting);
+        if !batch.is_empty() {
+            self.open = Some(batch);
+        }
         self.open.as_deref()
     }
 
-    /// Takes the answer to the open batch, and returns the entries that now have an outcome.
-    pub fn answered(&mut self, answer: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
+    /// Handles the response to the open batch, and returns the entries that now have an outcome.
+    pub fn answered(&mut self, response: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
         let Some(mut batch) = self.open.take() else {
             return Vec::new();
         };
-        self.pause_ms = match answer {
+
+        self.pause_ms = match response {
             Answer::Failed | Answer::Unavailable => {
                 (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX)
             }
             Answer::Taken | Answer::Rejected => 0,
         };
         self.not_before_ms = now_ms + self.pause_ms;
-        let outcome = match answer {
+
+        let outcome = match response {
             Answer::Taken => Outcome::Delivered,
             Answer::Rejected if batch.len() == 1 => Outcome::Parked,
             Answer::Rejected => {
@@ -138,7 +143,7 @@ impl<E> Suspects<E> {
         &self.entries
     }
 
-    /// Forgets those that no longer wait.
+    /// Forgets the suspects that no longer wait for delivery.
     pub fn retain(&mut self, waits: impl FnMut(&E) -> bool) {
         self.entries.retain(waits);
     }

@@ -24,14 +24,15 @@ pub const PROGRESS: u8 = b'p';
 /// tally mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
-const HOUR_LETTERS: usize = 13;
+const HOUR_TEXT_LEN: usize = 13;
 pub const HOUR_MS: u64 = 3_600_000;
 
 /// The part of a log that one [`Progress`](super::progress::Progress) covers. The hour keeps a
 /// progress from growing forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
-    /// Since 1970, by the writer's clock. A wrong clock only files an entry under another hour.
+    /// Hours since 1970, by the writer's clock. A wrong clock only files an entry under another
+    /// hour.
     pub hour: u64,
     /// The bucket that holds the log.
     pub bucket: BucketId,
@@ -52,8 +53,8 @@ impl Segment {
         self.index_key_of(PROGRESS, &[])
     }
 
-    fn index_key_of(self, sort: u8, middle: &[u8]) -> IndexKey {
-        let key = [&key_prefix(sort, self.hour), middle, &[self.partition.0]].concat();
+    fn index_key_of(self, kind: u8, middle: &[u8]) -> IndexKey {
+        let key = [&key_prefix(kind, self.hour), middle, &[self.partition.0]].concat();
         IndexKey::in_partition(self.partition, self.bucket, &key)
     }
 }
@@ -85,6 +86,7 @@ impl EntryId {
             .map(|part| u64::from_str_radix(part, 16).ok())
             .collect();
         let [bucket, partition, node, incarnation, series, count] = numbers?.try_into().ok()?;
+
         let bucket = BucketId(u32::try_from(bucket).ok()? | LOG_BIT);
         let partition = PartitionId(partition.try_into().ok()?);
         let actor = Actor {
@@ -95,6 +97,7 @@ impl EntryId {
             actor,
             counter: series << COUNT_BITS | count,
         };
+
         Some(Self {
             segment: Segment {
                 hour: parse_hour(hour)?,
@@ -107,7 +110,7 @@ impl EntryId {
     }
 }
 
-/// The `id` of its event.
+/// Formats the id as it appears in the `id` field of the entry's event.
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Segment {
@@ -118,6 +121,7 @@ impl fmt::Display for EntryId {
         let Dot { actor, counter } = self.number;
         let series = counter >> COUNT_BITS;
         let count = counter % (1 << COUNT_BITS);
+
         write!(
             f,
             "{}.{:x}.{:x}.",
@@ -142,14 +146,15 @@ pub enum Slot {
 
 impl Slot {
     pub fn of(bucket: BucketId, key: &[u8]) -> Option<Self> {
-        let (&[sort, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
+        let (&[kind, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
         let segment = Segment {
             hour: u32::from_be_bytes([h0, h1, h2, h3]).into(),
             bucket,
             partition,
         };
-        match (sort, rest.as_chunks()) {
+
+        match (kind, rest.as_chunks()) {
             (PROGRESS, ([], [_])) => Some(Self::Progress(segment)),
             (ENTRY, (&[node, incarnation, counter], [_])) => {
                 let [node, incarnation, counter] =
@@ -172,16 +177,16 @@ pub fn is_log(bucket: BucketId) -> bool {
     bucket.0 & LOG_BIT != 0
 }
 
-/// The prefix of all keys of one sort and hour.
-pub fn key_prefix(sort: u8, hour: u64) -> [u8; 5] {
+/// The prefix of all keys of one kind ([`ENTRY`] or [`PROGRESS`]) and hour.
+pub fn key_prefix(kind: u8, hour: u64) -> [u8; 5] {
     let [h0, h1, h2, h3] = u32::try_from(hour).unwrap_or(u32::MAX).to_be_bytes();
-    [sort, h0, h1, h2, h3]
+    [kind, h0, h1, h2, h3]
 }
 
-/// `2026-12-01T14`
+/// Formats an hour as in `2026-12-01T14`.
 pub fn hour_text(hour: u64) -> String {
     let mut text = time::rfc3339(hour.saturating_mul(HOUR_MS));
-    text.truncate(HOUR_LETTERS);
+    text.truncate(HOUR_TEXT_LEN);
     text
 }
 
@@ -196,7 +201,7 @@ pub fn weight(id: &str) -> u64 {
     u32::from_be_bytes([b0, b1, b2, b3]).into()
 }
 
-/// A sink gets one for each of its buckets. Ids rise and are never reused.
+/// Identifies one bucket of one sink. Ids rise and are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SinkId(pub u32);
 
@@ -244,7 +249,7 @@ impl Addressees {
 /// The sinks of a bucket, as one node knows them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sinks {
-    /// It may be removed already.
+    /// The newest sink that was ever added, which may have been removed since.
     newest: Option<SinkId>,
     present: BTreeSet<SinkId>,
 }
@@ -271,7 +276,7 @@ impl Sinks {
         self.present.iter().copied()
     }
 
-    /// The newest that is not removed.
+    /// The newest sink that has not been removed.
     pub fn last(&self) -> Option<SinkId> {
         self.present.last().copied()
     }

@@ -9,14 +9,14 @@ pub const BYTES_MAX: usize = 1024 * 1024;
 const DEADLINE_MS: u64 = 30_000;
 /// A server that has died without closing its connection costs at most this, for a small entry.
 const DEADLINE_MS_MAX: u64 = 240_000;
-/// Twice such a batch still meets its deadline with time to spare.
+/// A batch is quick if one of twice its size would still meet the deadline with time to spare.
 const QUICK_MS: u64 = DEADLINE_MS / 4;
 const SLOW_MS: u64 = DEADLINE_MS * 2 / 3;
 /// If one entry exceeds the batch size, the deadline grows by the excess at the first speed, and at
 /// most at the second.
 const BYTES_PER_S: u64 = 4096;
 const BYTES_PER_S_MIN: u64 = 64;
-/// More would exceed the longest deadline anyway.
+/// More doublings would exceed the longest deadline anyway.
 const DOUBLINGS_MAX: u32 = 7;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,16 +34,16 @@ impl Load {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
+pub struct BatchSizer {
     entries_max: usize,
     /// How often the deadline was doubled.
     doublings: u32,
 }
 
-impl Pace {
+impl BatchSizer {
     pub const FULL: Self = Self::of(ENTRIES_MAX);
-    /// 16 KiB, which a line of 5 kbit/s carries in time. A quick line reaches the full size in six
-    /// batches.
+    /// Starts with 16 KiB, which a link of 5 kbit/s carries in time. A fast link reaches the full
+    /// size in six batches.
     pub const CAUTIOUS: Self = Self::of(8);
 
     /// Clamps `entries_max` to its range.
@@ -82,7 +82,7 @@ impl Pace {
         }
     }
 
-    /// For a failure that the size of the batch may have caused.
+    /// Shrinks the next batch after a failure that the size of this one may have caused.
     pub fn failed(&mut self, load: Load, took_ms: u64) {
         if load.entries <= 1 && took_ms >= self.deadline_ms(load) {
             self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
@@ -93,11 +93,11 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
-    use super::{DEADLINE_MS_MAX, Load, Pace};
+    use super::{BatchSizer, DEADLINE_MS_MAX, Load};
 
     /// Sends entries of one size. Returns the time that this took and the best possible time.
     fn send(
-        pace: &mut Pace,
+        pace: &mut BatchSizer,
         count: usize,
         entry_bytes: usize,
         takes_ms: impl Fn(Load) -> u64,
@@ -137,7 +137,7 @@ mod tests {
     fn all_entries_arrive_over_any_line_and_timeouts_waste_little() {
         for bytes_per_s in [100, 300, 2000, 6000, 1_000_000] {
             for (count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
-                for mut pace in [Pace::FULL, Pace::CAUTIOUS] {
+                for mut pace in [BatchSizer::FULL, BatchSizer::CAUTIOUS] {
                     let (took_ms, best_ms) = send(&mut pace, count, entry_bytes, |load| {
                         load.bytes as u64 * 1000 / bytes_per_s
                     });
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn a_slow_receiver_gets_small_batches_and_a_recovered_one_full_batches() {
         for entry_ms in [100, 5000, 100_000] {
-            let mut pace = Pace::FULL;
+            let mut pace = BatchSizer::FULL;
             let (took_ms, best_ms) =
                 send(&mut pace, 3000, 10, |load| load.entries as u64 * entry_ms);
             assert!(
@@ -161,13 +161,13 @@ mod tests {
                 "{entry_ms} ms: {took_ms} ms, {pace:?}"
             );
             send(&mut pace, 2000, 10, |_| 1);
-            assert_eq!(pace, Pace::FULL);
+            assert_eq!(pace, BatchSizer::FULL);
         }
     }
 
     #[test]
     fn the_deadline_for_a_silent_server_has_a_bound() {
-        let mut pace = Pace::FULL;
+        let mut pace = BatchSizer::FULL;
         let load = Load {
             entries: 1,
             bytes: 10,

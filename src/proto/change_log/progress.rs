@@ -32,18 +32,18 @@ pub enum Outcome {
 /// second record, under the request's inverted number, holds that: in `answered` when the entry is
 /// parked, and also in `asked` once it has left that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Again {
+struct Resend {
     asked: Tally,
     answered: Tally,
 }
 
-/// Of one [`Segment`]. It only grows and its merge is a union, so two senders never undo each
-/// other.
+/// The progress of one [`Segment`]. It only grows and its merge is a union, so two senders never
+/// undo each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     outcomes: BTreeMap<(SinkId, Outcome), Tally>,
-    /// By the random number of each request.
-    again: BTreeMap<(SinkId, u64), Again>,
+    /// The resends, by sink and the random id of each request.
+    again: BTreeMap<(SinkId, u64), Resend>,
     reasons: BTreeMap<(SinkId, Dot), String>,
     /// Entries that owners remove.
     done: Tally,
@@ -74,31 +74,32 @@ impl Progress {
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other
-            .outcomes
-            .iter()
-            .for_each(|(of, tally)| self.outcomes.entry(*of).or_default().merge(tally));
-        for (order, Again { asked, answered }) in &other.again {
-            let again = self.again.entry(*order).or_default();
+        for (key, tally) in &other.outcomes {
+            self.outcomes.entry(*key).or_default().merge(tally);
+        }
+
+        for (request_id, Resend { asked, answered }) in &other.again {
+            let again = self.again.entry(*request_id).or_default();
             again.asked.merge(asked);
             again.answered.merge(answered);
         }
-        other
-            .reasons
-            .iter()
-            .for_each(|((sink, number), why)| self.explain(*sink, *number, why));
+
+        for ((sink, number), reason) in &other.reasons {
+            self.record_reason(*sink, *number, reason);
+        }
         self.done.merge(&other.done);
     }
 
     /// Keeps the greater text and the last entries, so that merges agree in any order.
-    fn explain(&mut self, sink: SinkId, number: Dot, why: &str) {
-        let why = why
-            .get(..why.floor_char_boundary(REASON_BYTES_MAX))
+    fn record_reason(&mut self, sink: SinkId, number: Dot, reason: &str) {
+        let reason = reason
+            .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
             .unwrap_or_default();
         let known = self.reasons.entry((sink, number)).or_default();
-        if why > known.as_str() {
-            why.clone_into(known);
+        if reason > known.as_str() {
+            reason.clone_into(known);
         }
+
         if self.reasons.len() > REASONS_MAX {
             self.reasons.pop_first();
         }
@@ -108,8 +109,8 @@ impl Progress {
         let of_another = || {
             self.reasons
                 .iter()
-                .find(|((of, _), _)| *of == sink)
-                .map(|(_, why)| why)
+                .find(|((other, _), _)| *other == sink)
+                .map(|(_, reason)| reason)
         };
         self.reasons
             .get(&(sink, number))
@@ -117,43 +118,43 @@ impl Progress {
             .map(String::as_str)
     }
 
-    fn orders(&self, sink: SinkId) -> impl Iterator<Item = (u64, &Again)> {
+    fn resends(&self, sink: SinkId) -> impl Iterator<Item = (u64, &Resend)> {
         self.again
             .range((sink, 0)..=(sink, u64::MAX))
-            .map(|((_, order), again)| (*order, again))
+            .map(|((_, request_id), again)| (*request_id, again))
     }
 
     pub fn record(&mut self, sink: SinkId, number: Dot, outcome: Outcome) {
         if outcome != Outcome::Parked {
             self.unpark_resent(sink, &Tally::from_iter([number]));
         } else if self.outcome(sink, number) == Some(Outcome::Delivered) {
-            let is_open = |(_, again): &(u64, &Again)| {
+            let is_open = |(_, again): &(u64, &Resend)| {
                 again.asked.contains(number) && !again.answered.contains(number)
             };
-            for order in self
-                .orders(sink)
+            for request_id in self
+                .resends(sink)
                 .filter(is_open)
-                .map(|(order, _)| order)
+                .map(|(request_id, _)| request_id)
                 .collect::<Vec<_>>()
             {
                 self.again
-                    .entry((sink, !order))
+                    .entry((sink, !request_id))
                     .or_default()
                     .answered
                     .add(number);
             }
         }
+
         self.outcomes
             .entry((sink, outcome))
             .or_default()
             .add(number);
-        let orders = self
-            .again
-            .range_mut((sink, 0)..=(sink, u64::MAX))
-            .map(|(_, again)| again);
-        orders
-            .filter(|again| again.asked.contains(number))
-            .for_each(|again| again.answered.add(number));
+
+        for (_, again) in self.again.range_mut((sink, 0)..=(sink, u64::MAX)) {
+            if again.asked.contains(number) {
+                again.answered.add(number);
+            }
+        }
     }
 
     fn unpark_resent(&mut self, sink: SinkId, numbers: &Tally) {
@@ -165,8 +166,9 @@ impl Progress {
     /// The delivered entries that a resend has parked.
     fn parked_resent(&self, sink: SinkId) -> Tally {
         let mut parked = Tally::default();
-        self.orders(sink)
-            .for_each(|(_, again)| parked.merge(&again.answered.clone().without(&again.asked)));
+        for (_, again) in self.resends(sink) {
+            parked.merge(&again.answered.clone().without(&again.asked));
+        }
         parked.without(&self.done)
     }
 
@@ -177,18 +179,18 @@ impl Progress {
         parked
     }
 
-    pub fn park(&mut self, sink: SinkId, number: Dot, why: &str) {
+    pub fn park(&mut self, sink: SinkId, number: Dot, reason: &str) {
         self.record(sink, number, Outcome::Parked);
-        self.explain(sink, number, why);
+        self.record_reason(sink, number, reason);
     }
 
     /// Requests a resend of these entries, and returns those that owners still keep.
-    pub fn ask_again(&mut self, sink: SinkId, order: u64, numbers: Tally) -> Tally {
+    pub fn request_resend(&mut self, sink: SinkId, request_id: u64, numbers: Tally) -> Tally {
         let kept = numbers.without(&self.done);
         if !kept.is_empty() {
             self.unpark_resent(sink, &kept);
             self.again
-                .entry((sink, order))
+                .entry((sink, request_id))
                 .or_default()
                 .asked
                 .merge(&kept);
@@ -196,7 +198,7 @@ impl Progress {
         kept
     }
 
-    /// None while the entry has had no answer.
+    /// Returns `None` while the entry has no outcome at this sink.
     pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<Outcome> {
         let mut tallies = self
             .outcomes
@@ -231,7 +233,7 @@ impl Progress {
     /// Like [`Self::lacking`], plus the entries that are to be resent.
     fn open(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
         let mut open = self.lacking(sink, least, held);
-        for (_, Again { asked, answered }) in self.orders(sink) {
+        for (_, Resend { asked, answered }) in self.resends(sink) {
             open.merge(&asked.common(held).without(answered).without(&self.done));
         }
         open
@@ -242,7 +244,7 @@ impl Progress {
         self.open(sink, Outcome::Parked, held)
     }
 
-    /// Those that wait, and the parked ones.
+    /// The entries of `held` that wait or are parked.
     pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
         let mut needed = self.open(sink, Outcome::Dropped, held);
         needed.merge(&self.parked_resent(sink).common(held));
@@ -257,12 +259,12 @@ impl Progress {
 /// A sender's memory of the segments in which it holds entries.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    pages: BTreeMap<Segment, Page>,
+    segments: BTreeMap<Segment, SegmentProgress>,
     unsaved: BTreeSet<Segment>,
 }
 
 #[derive(Debug, Default)]
-struct Page {
+struct SegmentProgress {
     /// What a write quorum has acknowledged.
     saved: Progress,
     /// All that this node knows, if that is more.
@@ -271,14 +273,15 @@ struct Page {
 
 impl Ledger {
     fn change(&mut self, segment: Segment, change: impl FnOnce(&mut Progress, &mut Progress)) {
-        let page = self.pages.entry(segment).or_default();
-        let mut known = page
+        let entry = self.segments.entry(segment).or_default();
+        let mut known = entry
             .known
             .take()
-            .unwrap_or_else(|| Box::new(page.saved.clone()));
-        change(&mut known, &mut page.saved);
-        page.known = Some(known).filter(|known| **known != page.saved);
-        if page.known.is_some() {
+            .unwrap_or_else(|| Box::new(entry.saved.clone()));
+        change(&mut known, &mut entry.saved);
+
+        entry.known = Some(known).filter(|known| **known != entry.saved);
+        if entry.known.is_some() {
             self.unsaved.insert(segment);
         } else {
             self.unsaved.remove(&segment);
@@ -287,9 +290,9 @@ impl Ledger {
 
     /// All that this node knows of a segment, saved or not.
     pub fn known(&self, segment: Segment) -> Option<&Progress> {
-        self.pages
+        self.segments
             .get(&segment)
-            .map(|page| page.known.as_deref().unwrap_or(&page.saved))
+            .map(|entry| entry.known.as_deref().unwrap_or(&entry.saved))
     }
 
     /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once
@@ -298,9 +301,9 @@ impl Ledger {
         self.change(segment, |known, _| known.merge(stored));
     }
 
-    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome, why: &str) {
+    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome, reason: &str) {
         self.change(id.segment, |known, _| match outcome {
-            Outcome::Parked => known.park(sink, id.number, why),
+            Outcome::Parked => known.park(sink, id.number, reason),
             Outcome::Dropped | Outcome::Delivered => known.record(sink, id.number, outcome),
         });
     }
@@ -312,10 +315,10 @@ impl Ledger {
             .waiting(sink, held)
     }
 
-    /// Marks those of `held` as done that no sink needs. Only saved outcomes count: if an entry
-    /// went and its outcome were lost, the balance could not prove the delivery.
+    /// Marks the entries of `held` that no sink needs as done. Only saved outcomes count: if an
+    /// entry were removed and its outcome then lost, the balance could not prove the delivery.
     pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
-        let saved = &self.pages.entry(segment).or_default().saved;
+        let saved = &self.segments.entry(segment).or_default().saved;
         let known = held
             .filter(|number| sinks.know(Addressees::of(number)))
             .without(&saved.done);
@@ -327,6 +330,7 @@ impl Ledger {
                 .iter()
                 .for_each(|sink| free.merge(&saved.with(sink, Outcome::Delivered)));
         }
+
         if !free.is_empty() {
             self.change(segment, |known, _| known.done.merge(&free));
         }
@@ -338,11 +342,12 @@ impl Ledger {
             .filter_map(|segment| Some((*segment, self.known(*segment)?)))
     }
 
-    /// A write quorum holds this progress.
+    /// Records that a write quorum holds this progress.
     pub fn saved(&mut self, segment: Segment, progress: &Progress) {
-        if self.pages.contains_key(&segment) {
+        if self.segments.contains_key(&segment) {
             self.change(segment, |known, saved| {
-                [known, saved].into_iter().for_each(|it| it.merge(progress))
+                known.merge(progress);
+                saved.merge(progress);
             });
         }
     }
@@ -350,10 +355,10 @@ impl Ledger {
     /// Keeps only the segments that pass this test. Its second argument says whether the segment
     /// has unsaved progress.
     pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
-        self.pages
-            .retain(|segment, page| keeps(*segment, page.known.is_some()));
+        self.segments
+            .retain(|segment, entry| keeps(*segment, entry.known.is_some()));
         self.unsaved
-            .retain(|segment| self.pages.contains_key(segment));
+            .retain(|segment| self.segments.contains_key(segment));
     }
 }
 
@@ -404,7 +409,7 @@ mod tests {
                 && ledger.waiting(new, segment, &held).is_empty()
         );
         let mut order = Progress::default();
-        order.ask_again(old, 9, held.clone());
+        order.request_resend(old, 9, held.clone());
         ledger.learn(segment, &order);
         ledger.record(new, id, Outcome::Dropped, "");
         assert!(
@@ -426,7 +431,7 @@ mod tests {
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Delivered);
         for order in [1, 2] {
-            progress.ask_again(sink, order, held.clone());
+            progress.request_resend(sink, order, held.clone());
             assert!(progress.parked(sink).is_empty() && progress.waiting(sink, &held) == held);
             progress.park(sink, dot, "no");
             assert!(progress.parked(sink) == held && progress.waiting(sink, &held).is_empty());
@@ -448,8 +453,8 @@ mod tests {
         };
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Parked);
-        progress.explain(sink, dot, "no");
-        progress.ask_again(sink, 9, Tally::from_iter([dot]));
+        progress.record_reason(sink, dot, "no");
+        progress.request_resend(sink, 9, Tally::from_iter([dot]));
         progress.done.add(Dot { counter: 4, ..dot });
         assert_eq!(
             codec::hex(&progress.encode().0),

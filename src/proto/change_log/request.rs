@@ -79,13 +79,13 @@ pub enum SinkRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkResponse {
-    /// The node cannot tell, or could not save.
+    /// The node does not know at the moment, or could not save.
     NotNow,
     Status(Status),
-    /// With [`Status::up`].
+    /// The number of waiting and parked entries, and [`Status::up`].
     Open(u64, Vec<NodeId>),
     Held(Vec<(Segment, Tally)>),
-    /// With the reasons.
+    /// The parked entries with their reasons.
     Parked(Vec<(EntryId, String)>),
     Taken {
         lease: u64,
@@ -93,7 +93,7 @@ pub enum SinkResponse {
     },
     Done,
     UnknownLease,
-    /// Empty at the end.
+    /// The next keys that have an outbox. The list is empty at the end of the bucket.
     Outboxes(Vec<Blob>),
 }
 

@@ -18,7 +18,7 @@ pub const PULL: &str = "pull";
 /// The sink that feeds the second site. No request can name it.
 pub const SITE: &str = "~site";
 pub const SINKS_MAX: usize = 16;
-/// In one sink.
+/// The most buckets in one sink.
 pub const BUCKETS_MAX: usize = 64;
 const URL_BYTES_MAX: usize = 2048;
 const AUTHORIZATION_BYTES_MAX: usize = 4096;
@@ -41,14 +41,14 @@ pub struct Document {
     pub buckets: Vec<String>,
     /// A URL, `pull`, or `app:NAME` for an export of the app.
     pub to: String,
-    /// One event in each request, not a batch.
+    /// Sends one event per request instead of a batch.
     #[serde(default)]
     pub single: bool,
     /// How long delivered events can be sent again.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub keep: Option<String>,
-    /// How long a change may wait before the alarm.
+    /// How long a change may wait for delivery before an alarm is raised.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub behind: Option<String>,
@@ -62,7 +62,7 @@ pub struct Document {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// None: consumers pull.
+    /// The target, or `None` if consumers pull.
     pub url: Option<String>,
     pub single: bool,
     pub keep_ms: u64,
@@ -85,9 +85,12 @@ impl Definition {
         crate::app::export_of(self.url.as_ref()?)
     }
 
-    /// Only a sink with one needs a secret.
+    /// The target if it is an HTTP URL. Only such a sink needs a secret.
     pub fn http_url(&self) -> Option<&str> {
-        self.url.as_deref().filter(|_| self.export().is_none())
+        if self.export().is_some() {
+            return None;
+        }
+        self.url.as_deref()
     }
 
     /// Its target without path and query.
@@ -112,12 +115,12 @@ impl Definition {
 
     /// [`Self::public_to`] for a sentence, with an ellipsis in place of a path.
     pub fn abridged_to(&self) -> String {
-        self.public_to()
-            + if self.path_and_query().is_empty() {
-                ""
-            } else {
-                "/…"
-            }
+        let ellipsis = if self.path_and_query().is_empty() {
+            ""
+        } else {
+            "/…"
+        };
+        self.public_to() + ellipsis
     }
 }
 
@@ -189,7 +192,7 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
     match text.map(str::trim) {
         None | Some("") => Ok(default_ms),
         Some("0" | "0s") => Ok(0),
-        Some(text) => units::parse_duration_ms(text).map_err(|why| invalid_field(field, why)),
+        Some(text) => units::parse_duration_ms(text).map_err(|reason| invalid_field(field, reason)),
     }
 }
 
@@ -209,13 +212,13 @@ pub fn secret_of(key: &[u8]) -> String {
 impl Document {
     /// The header's value, unless `authorization` is missing or empty.
     pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
-        let text = self
-            .authorization
-            .as_ref()
-            .map_or("", |it| it.reveal().trim_start_matches('\u{feff}').trim());
+        let text = self.authorization.as_ref().map_or("", |secret| {
+            secret.reveal().trim_start_matches('\u{feff}').trim()
+        });
         if text.is_empty() {
             return Ok(None);
         }
+
         if definition.http_url().is_none() {
             return Err(invalid_field(
                 "authorization",
@@ -236,11 +239,13 @@ impl Document {
                 "leave the name of the header out",
             ));
         }
-        Ok(Some(Secret::new(if text.contains(' ') {
+
+        let value = if text.contains(' ') {
             text.to_owned()
         } else {
             format!("Bearer {text}")
-        })))
+        };
+        Ok(Some(Secret::new(value)))
     }
 
     pub fn parse(&self) -> Result<Definition, Refused> {
@@ -248,15 +253,19 @@ impl Document {
         let default = Definition::default();
         let url = (to != PULL).then(|| to.to_owned());
         let is_http = url.is_some() && crate::app::export_of(to).is_none();
+
         if is_http
             && (to.len() > URL_BYTES_MAX
-                || !["http://", "https://"].iter().any(|it| to.starts_with(it)))
+                || !["http://", "https://"]
+                    .iter()
+                    .any(|scheme| to.starts_with(scheme)))
         {
             return Err(invalid_field(
                 "to",
                 "write `pull`, or a URL such as https://erp.example/in, or app:NAME",
             ));
         }
+
         if (url.is_none() && self.single) || (!is_http && self.secret.is_some()) {
             let field = if self.secret.is_some() {
                 "secret"
@@ -268,23 +277,27 @@ impl Document {
                 "`single` and `secret` are for a sink with a URL",
             ));
         }
+
         if self
             .secret
             .as_ref()
             .is_some_and(|secret| signing_key(secret).is_none())
         {
-            let why =
+            let reason =
                 "write `whsec_` and at least 16 bytes in base64, or leave it out to get a new one";
-            return Err(invalid_field("secret", why));
+            return Err(invalid_field("secret", reason));
         }
+
         let keep_ms = duration("keep", self.keep.as_deref(), default.keep_ms)?;
         if keep_ms > KEEP_MS_MAX {
             return Err(invalid_field("keep", "at most 30d"));
         }
+
         let behind_ms = duration("behind", self.behind.as_deref(), default.behind_ms)?;
         if behind_ms < 1000 {
             return Err(invalid_field("behind", "at least 1s"));
         }
+
         Ok(Definition {
             url,
             single: self.single,
@@ -295,7 +308,7 @@ impl Document {
 }
 
 impl Sink {
-    /// Without the secret.
+    /// Returns the sink as users write it, without its secrets.
     pub fn document(&self) -> Document {
         self.definition
             .document(self.feeds.keys().cloned().collect())

@@ -12,7 +12,7 @@ struct Range {
     last: u64,
 }
 
-/// Sorted. No two ranges of one writer touch.
+/// The ranges are sorted, and no two ranges of one writer touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally(Vec<Range>);
 
@@ -69,6 +69,7 @@ impl Tally {
             .into_iter()
             .flatten()
             .fold(new, join);
+
         self.0.splice(touched, [joined]);
     }
 
@@ -80,33 +81,39 @@ impl Tally {
         });
     }
 
-    fn remove_range(&mut self, gone: Range) {
-        let hit = self.overlapping(gone.actor, gone.first, gone.last);
+    fn remove_range(&mut self, removed: Range) {
+        let hit = self.overlapping(removed.actor, removed.first, removed.last);
         let ranges = self.0.get(hit.clone()).unwrap_or_default();
+
         let below = ranges
             .first()
-            .filter(|it| it.first < gone.first)
-            .map(|it| Range {
-                last: gone.first - 1,
-                ..*it
+            .filter(|range| range.first < removed.first)
+            .map(|range| Range {
+                last: removed.first - 1,
+                ..*range
             });
         let above = ranges
             .last()
-            .filter(|it| it.last > gone.last)
-            .map(|it| Range {
-                first: gone.last + 1,
-                ..*it
+            .filter(|range| range.last > removed.last)
+            .map(|range| Range {
+                first: removed.last + 1,
+                ..*range
             });
+
         self.0.splice(hit, below.into_iter().chain(above));
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|range| self.add_range(*range));
+        for range in &other.0 {
+            self.add_range(*range);
+        }
     }
 
     #[must_use]
     pub fn without(mut self, other: &Self) -> Self {
-        other.0.iter().for_each(|range| self.remove_range(*range));
+        for range in &other.0 {
+            self.remove_range(*range);
+        }
         self
     }
 
@@ -120,10 +127,10 @@ impl Tally {
             self.0
                 .iter()
                 .copied()
-                .filter(|it| {
+                .filter(|range| {
                     keeps(Dot {
-                        actor: it.actor,
-                        counter: it.first,
+                        actor: range.actor,
+                        counter: range.first,
                     })
                 })
                 .collect(),
@@ -132,9 +139,9 @@ impl Tally {
 
     /// The first number of each range.
     pub fn firsts(&self) -> impl Iterator<Item = Dot> {
-        self.0.iter().map(|it| Dot {
-            actor: it.actor,
-            counter: it.first,
+        self.0.iter().map(|range| Dot {
+            actor: range.actor,
+            counter: range.first,
         })
     }
 
@@ -148,7 +155,9 @@ impl Tally {
 impl FromIterator<Dot> for Tally {
     fn from_iter<I: IntoIterator<Item = Dot>>(numbers: I) -> Self {
         let mut tally = Self::default();
-        numbers.into_iter().for_each(|number| tally.add(number));
+        for number in numbers {
+            tally.add(number);
+        }
         tally
     }
 }

@@ -16,7 +16,7 @@ use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX};
 use ringfort_base::time::millis;
 
 /// The most time that counts between two checks of the clock. A running node checks every second.
-const CLOCK_LOOKS_APART: Duration = Duration::from_secs(60);
+const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// A machine without a clock battery gets its time from the network within this time of booting.
 /// That raises no alarm.
 const CLOCK_SET_AT_START: Duration = Duration::from_secs(180);
@@ -30,9 +30,9 @@ const NO_HISTORY_BELOW_MS: u64 = 365 * 86_400_000;
 pub struct Reading {
     /// Identifies the machine's boot; 0 if unknown.
     pub boot: u64,
-    /// Since that boot.
+    /// The time since that boot.
     pub steady_ms: u64,
-    /// Since 1970.
+    /// The time since 1970.
     pub wall_ms: u64,
 }
 
@@ -84,7 +84,8 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// For a node that has stored nothing yet. It trusts the clock, because no value is older.
+    /// Starts the history of a node that has stored nothing yet. It trusts the wall clock, because
+    /// no value is older.
     #[must_use]
     pub fn begin(now: Reading) -> Self {
         Self {
@@ -97,7 +98,7 @@ impl Clock {
         }
     }
 
-    /// For a node that has no stored clock history, and last ran at wall time `before_ms`.
+    /// Starts the history of a node that has none stored, and last ran at wall time `before_ms`.
     pub fn after(before_ms: u64, now: Reading) -> Self {
         // A time in the future shows only that one of the two is wrong.
         let certain_ms = if before_ms <= now.wall_ms {
@@ -111,64 +112,74 @@ impl Clock {
         }
     }
 
-    /// Takes a reading. Returns the wall clock's jump since the last one, if it should be reported.
-    pub fn look(&mut self, now: Reading) -> Option<i64> {
+    /// Records a reading. Returns the wall clock's jump since the last one, if it should be
+    /// reported.
+    pub fn record_reading(&mut self, now: Reading) -> Option<i64> {
         let last = std::mem::replace(&mut self.last, now);
-        let is_same_start = now.boot == last.boot && now.boot != 0;
-        let passed_ms = now
-            .steady_ms
-            .checked_sub(last.steady_ms)
-            .filter(|_| is_same_start);
+        let is_same_boot = now.boot == last.boot && now.boot != 0;
+        // The steady clock restarts with the machine, so it measures only within one boot.
+        let passed_ms = if is_same_boot {
+            now.steady_ms.checked_sub(last.steady_ms)
+        } else {
+            None
+        };
+
         let expected_ms = last.wall_ms.saturating_add(passed_ms.unwrap_or(0));
         let jump_ms = now.wall_ms.checked_signed_diff(expected_ms).unwrap_or(0);
         let is_jump = jump_ms.unsigned_abs() >= millis(CLOCK_SKEW_MAX);
+
         if is_jump && jump_ms > 0 {
             self.jumped_at_ms = now.wall_ms;
         }
         self.ahead_ms = self
             .ahead_ms
             .map(|ahead| ahead.saturating_add_signed(jump_ms));
-        self.pass(passed_ms.unwrap_or(0).min(millis(CLOCK_LOOKS_APART)));
+        self.advance(passed_ms.unwrap_or(0).min(millis(READING_INTERVAL_MAX)));
+
         if !is_jump {
             return None;
         }
+
         let before_ms = self.jumped_ms;
-        self.note(jump_ms, passed_ms.is_some());
+        self.record_jump(jump_ms, passed_ms.is_some());
         (self.jumped_ms != before_ms).then_some(jump_ms)
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         self.watched_ms += ms;
         if self.watched_ms >= millis(CLOCK_BELIEVED_AFTER) {
             (self.watched_ms, self.ahead_ms) = (0, [self.ahead_ms[1], 0]);
         }
+
         self.told_ms = self.told_ms.saturating_sub(ms);
         if self.told_ms == 0 {
             self.jumped_ms = 0;
         }
     }
 
-    fn note(&mut self, jump_ms: i64, is_measured: bool) {
+    fn record_jump(&mut self, jump_ms: i64, is_measured: bool) {
         let before_ms = self.jumped_ms;
-        let both_ms = before_ms.saturating_add(jump_ms);
+        let sum_ms = before_ms.saturating_add(jump_ms);
         let is_start = !is_measured || self.last.steady_ms < millis(CLOCK_SET_AT_START);
+
         self.jumped_ms = if jump_ms > 0 && is_start {
             // The machine was off, or has no battery clock and is being set. That can only cancel a
             // backward jump.
-            both_ms.min(before_ms.max(0))
-        } else if is_measured || both_ms < 0 {
-            both_ms
+            sum_ms.min(before_ms.max(0))
+        } else if is_measured || sum_ms < 0 {
+            sum_ms
         } else {
             // The rest of a forward jump may be the time that the machine was off.
             0
         };
+
         let jumped_ms = self.jumped_ms.unsigned_abs();
         // A jump stops mattering once as much time has passed as it skipped or repeated.
-        let told_ms = jumped_ms.min(2 * millis(CLOCK_BELIEVED_AFTER));
+        let report_ms = jumped_ms.min(2 * millis(CLOCK_BELIEVED_AFTER));
         self.told_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) {
             0
         } else {
-            told_ms
+            report_ms
         };
     }
 
@@ -176,24 +187,25 @@ impl Clock {
     pub fn time(&self) -> Time {
         let Self {
             last: Reading { wall_ms, .. },
-            ahead_ms: [before, lately],
+            ahead_ms: [previous, current],
             jumped_at_ms,
             ..
         } = *self;
         Time {
             wall_ms,
             jumped_at_ms,
-            certain_ms: wall_ms.saturating_sub(before.max(lately)),
+            certain_ms: wall_ms.saturating_sub(previous.max(current)),
         }
     }
 
-    /// The time that is certain for values of any age. `None` on a node that has joined and cannot
-    /// judge its clock yet.
+    /// Returns the time that is certain for values of any age, or `None` on a node that has joined
+    /// and cannot check its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
-        Some(self.time().certain_ms).filter(|certain_ms| *certain_ms >= NO_HISTORY_BELOW_MS)
+        let certain_ms = self.time().certain_ms;
+        (certain_ms >= NO_HISTORY_BELOW_MS).then_some(certain_ms)
     }
 
-    /// Takes the trusted time of another member, if this node has none. What its own clock shows
+    /// Adopts the trusted time of another member, if this node has none. What its own clock shows
     /// beyond that counts as a jump.
     pub fn adopt(&mut self, trusted_ms: u64) {
         if self.trusted_ms().is_none() {
@@ -252,14 +264,14 @@ mod tests {
             }
         }
 
-        fn look(&mut self) -> Option<i64> {
-            self.clock.look(self.read())
+        fn record_reading(&mut self) -> Option<i64> {
+            self.clock.record_reading(self.read())
         }
 
         fn run(&mut self, ms: u64) {
             for _ in 0..ms / MINUTE {
                 self.true_ms += MINUTE;
-                self.look();
+                self.record_reading();
             }
         }
 
@@ -268,7 +280,7 @@ mod tests {
             self.true_ms += off_ms;
             (self.wrong_ms, self.boot, self.began_ms) =
                 (wrong_ms, self.boot + 1, self.true_ms - 10_000);
-            self.look();
+            self.record_reading();
         }
 
         /// How far the certain time is ahead of the true time.
@@ -424,7 +436,7 @@ mod tests {
         for jump in [9 * HOUR.cast_signed(), -9 * HOUR.cast_signed()] {
             let mut machine = Machine::new();
             machine.wrong_ms = jump;
-            assert_eq!(machine.look(), Some(jump));
+            assert_eq!(machine.record_reading(), Some(jump));
             machine.run(HOUR);
             machine.restart(5_000, jump);
             assert_eq!(
@@ -439,7 +451,7 @@ mod tests {
                 ..machine.read()
             };
             assert_eq!(
-                (mended.look(right), mended.jumped_ms()),
+                (mended.record_reading(right), mended.jumped_ms()),
                 (Some(-jump), None)
             );
             machine.run(8 * HOUR);
@@ -448,7 +460,7 @@ mod tests {
         let mut machine = Machine::new();
         machine.wrong_ms = 9_999;
         assert_eq!(
-            (machine.look(), machine.clock.jumped_ms()),
+            (machine.record_reading(), machine.clock.jumped_ms()),
             (None, None),
             "NTP sets a clock by so much"
         );
@@ -462,14 +474,17 @@ mod tests {
         assert!(machine.clock.jumped_ms().is_some(), "it says 1970");
         machine.true_ms += MINUTE;
         machine.wrong_ms = 0;
-        machine.look();
+        machine.record_reading();
         assert_eq!(machine.clock.jumped_ms(), None);
         // A board whose clock resumes where it stopped.
         machine.restart(8 * HOUR, -8 * HOUR.cast_signed());
         assert_eq!(machine.clock.jumped_ms(), None);
         machine.true_ms += MINUTE;
         machine.wrong_ms = 0;
-        assert_eq!((machine.look(), machine.clock.jumped_ms()), (None, None));
+        assert_eq!(
+            (machine.record_reading(), machine.clock.jumped_ms()),
+            (None, None)
+        );
         // A clock that started wrong and was corrected is reported.
         machine.run(HOUR);
         machine.restart(MINUTE, 9 * HOUR.cast_signed());

@@ -109,7 +109,7 @@ impl Reach {
     }
 
     /// Whether this position, from an earlier run, is beyond the one at which a later run began.
-    fn outreaches(&self, later: &Self) -> bool {
+    fn is_beyond_start_of(&self, later: &Self) -> bool {
         self.journal == later.journal && self.group > later.opened
     }
 }
@@ -117,23 +117,25 @@ impl Reach {
 impl ClaimedReach {
     /// Records a report. Returns the earlier report if it contradicts the later run: the node has
     /// then lost data without noticing.
-    fn hear(known: &mut Option<Self>, said: Self) -> Option<Self> {
+    fn record_report(known: &mut Option<Self>, report: Self) -> Option<Self> {
         let Some(before) = *known else {
-            *known = Some(said);
+            *known = Some(report);
             return None;
         };
-        let (earlier, later) = if said.start < before.start {
-            (said, before)
+
+        let (earlier, later) = if report.start < before.start {
+            (report, before)
         } else {
-            (before, said)
+            (before, report)
         };
-        if earlier.start < later.start && earlier.reach.outreaches(&later.reach) {
+        if earlier.start < later.start && earlier.reach.is_beyond_start_of(&later.reach) {
             // The later run counts again after a refill, which gives the journal a new number.
             *known = Some(earlier);
             return Some(earlier);
         }
-        let same = earlier.reach.journal == later.reach.journal;
-        let group = if same {
+
+        let is_same_journal = earlier.reach.journal == later.reach.journal;
+        let group = if is_same_journal {
             later.reach.group.max(earlier.reach.group)
         } else {
             later.reach.group
@@ -156,19 +158,20 @@ pub struct Memory(BTreeMap<NodeId, Remembered>);
 impl Memory {
     /// Records a node's report. If an earlier run reported more, keeps that position and returns
     /// it, to be sent to the node.
-    pub fn hear(&mut self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
+    pub fn record_report(&mut self, node: NodeId, report: DurablePositions) -> Option<Remembered> {
         let known = self.0.entry(node).or_default();
-        let word = |reach| ClaimedReach {
-            start: said.start,
+        let claim = |reach| ClaimedReach {
+            start: report.start,
             reach,
         };
+
         let refuted = Remembered {
-            data: said
+            data: report
                 .data
-                .and_then(|reach| ClaimedReach::hear(&mut known.data, word(reach))),
-            control: said
+                .and_then(|reach| ClaimedReach::record_report(&mut known.data, claim(reach))),
+            control: report
                 .control
-                .and_then(|reach| ClaimedReach::hear(&mut known.control, word(reach))),
+                .and_then(|reach| ClaimedReach::record_report(&mut known.control, claim(reach))),
         };
         (refuted != Remembered::default()).then_some(refuted)
     }
@@ -185,8 +188,8 @@ impl Memory {
         self.0.is_empty()
     }
 
-    pub fn keep(&mut self, is_there: impl Fn(NodeId) -> bool) {
-        self.0.retain(|node, _| is_there(*node));
+    pub fn keep(&mut self, should_keep: impl Fn(NodeId) -> bool) {
+        self.0.retain(|node, _| should_keep(*node));
     }
 }
 
@@ -201,52 +204,53 @@ pub enum Verdict {
 
 /// Checks whether a journal holds all that this node has reported.
 ///
-/// The node asks every peer that may know. If one stays silent for longer than a live node would, a
-/// majority that includes this node is enough. The node gossips its positions soon after each ack,
-/// so the check can miss only a last-moment report to a peer that is also gone. Nobody waits for a
-/// node that is gone for good. Without a majority nothing is acked anyway, and an operator must
-/// intervene.
+/// The node queries every peer that may know. If one stays silent for longer than a live node
+/// would, a majority that includes this node is enough. The node gossips its positions soon after
+/// each ack, so the check can miss only a last-moment report to a peer that is also gone. It never
+/// waits for a node that is gone for good. Without a majority nothing is acked anyway, and an
+/// operator must intervene.
 #[derive(Debug, Clone)]
-pub struct Doubt {
+pub struct JournalCheck {
     reach: Reach,
-    patient_until_ms: u64,
-    answered: BTreeSet<NodeId>,
+    deadline_ms: u64,
+    responded: BTreeSet<NodeId>,
     gap: Option<Gap>,
 }
 
-impl Doubt {
-    pub fn new(reach: Reach, patient_until_ms: u64) -> Self {
+impl JournalCheck {
+    pub fn new(reach: Reach, deadline_ms: u64) -> Self {
         Self {
             reach,
-            patient_until_ms,
-            answered: BTreeSet::new(),
+            deadline_ms,
+            responded: BTreeSet::new(),
             gap: None,
         }
     }
 
     /// Records what a peer remembers of this journal.
-    pub fn hear(&mut self, from: NodeId, remembered: Option<&Reach>) {
-        self.answered.insert(from);
+    pub fn record_report(&mut self, from: NodeId, remembered: Option<&Reach>) {
+        self.responded.insert(from);
         if self.gap.is_none() {
             self.gap = remembered.and_then(|remembered| self.reach.misses(remembered));
         }
     }
 
-    pub fn has_heard(&self, node: NodeId) -> bool {
-        self.answered.contains(&node)
+    pub fn has_response_from(&self, node: NodeId) -> bool {
+        self.responded.contains(&node)
     }
 
-    /// `others` are all nodes that rely on this journal.
+    /// Returns the result so far. `others` are all nodes that rely on this journal.
     pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> Verdict {
         if let Some(gap) = self.gap {
             return Verdict::Misses(gap);
         }
-        let answered = others
+
+        let responded = others
             .iter()
-            .filter(|node| self.answered.contains(node))
+            .filter(|node| self.responded.contains(node))
             .count();
-        let is_majority = 2 * (answered + 1) > others.len() + 1;
-        if answered == others.len() || (is_majority && now_ms >= self.patient_until_ms) {
+        let is_majority = 2 * (responded + 1) > others.len() + 1;
+        if responded == others.len() || (is_majority && now_ms >= self.deadline_ms) {
             return Verdict::Whole;
         }
         Verdict::Wait
@@ -279,23 +283,23 @@ pub enum VoteGuard {
         /// One more than the highest term in which it may have promised anything.
         floor: u64,
     },
-    /// It is a voter like any other.
+    /// The node is a voter like any other.
     #[default]
     Kept,
 }
 
 impl VoteGuard {
-    /// Whether it may vote, stand, and report that it hears no leader.
+    /// Whether the node may vote, stand for election, and report that it has no leader.
     pub fn may_vote(self) -> bool {
         self == Self::Kept
     }
 
-    /// Whether it votes again only after the others have elected a leader.
+    /// Whether the node votes again only after the others have elected a leader.
     pub fn is_lost(self) -> bool {
         matches!(self, Self::Broken | Self::CatchingUp { .. })
     }
 
-    /// Whether it may take entries of a leader of this term.
+    /// Whether the node may accept entries from a leader of this term.
     pub fn may_take(self, term: u64) -> bool {
         match self {
             Self::Asking | Self::Broken => false,
@@ -304,7 +308,7 @@ impl VoteGuard {
         }
     }
 
-    /// The state after it has taken entries up to one of term `last_term`.
+    /// Returns the state after the node has accepted entries up to one of term `last_term`.
     #[must_use]
     pub fn after(self, last_term: Option<u64>) -> Self {
         match self {
@@ -318,7 +322,9 @@ impl VoteGuard {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Doubt, DurablePositions, Gap, Memory, Reach, Remembered, Verdict, VoteGuard};
+    use super::{
+        DurablePositions, Gap, JournalCheck, Memory, Reach, Remembered, Verdict, VoteGuard,
+    };
     use ringfort_base::id::NodeId;
 
     const A: NodeId = NodeId(1);
@@ -348,13 +354,13 @@ mod tests {
             [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)]
         {
             assert_eq!(
-                memory.hear(A, durable_positions(start, reach(1, opened, group))),
+                memory.record_report(A, durable_positions(start, reach(1, opened, group))),
                 None
             );
             assert_eq!(memory.of(A).data.unwrap().reach.group, known);
         }
         assert_eq!(
-            memory.hear(A, durable_positions(2, reach(2, 1, 1))),
+            memory.record_report(A, durable_positions(2, reach(2, 1, 1))),
             None,
             "it merged anew what it had lost"
         );
@@ -389,11 +395,11 @@ mod tests {
     #[test]
     fn a_life_that_began_below_what_is_known_is_refuted_however_far_it_comes() {
         let mut memory = Memory::default();
-        memory.hear(A, durable_positions(4, reach(1, 0, 812)));
+        memory.record_report(A, durable_positions(4, reach(1, 0, 812)));
         let known = memory.of(A);
         for group in [641, 813, 2000] {
             assert_eq!(
-                memory.hear(A, durable_positions(5, reach(1, 640, group))),
+                memory.record_report(A, durable_positions(5, reach(1, 640, group))),
                 Some(known)
             );
             assert_eq!(memory.of(A), known, "it is still known");
@@ -403,9 +409,9 @@ mod tests {
             data: None,
             control: Some(reach(9, opened, group)),
         };
-        assert_eq!(memory.hear(B, control(4, 0, 7)), None);
+        assert_eq!(memory.record_report(B, control(4, 0, 7)), None);
         let refuted = memory
-            .hear(
+            .record_report(
                 B,
                 DurablePositions {
                     data: Some(reach(1, 0, 5)),
@@ -421,23 +427,23 @@ mod tests {
         assert_eq!(memory.of(B).data.unwrap().start, 5);
         // The report of the earlier run arrives late.
         assert_eq!(
-            memory.hear(C, durable_positions(5, reach(1, 640, 650))),
+            memory.record_report(C, durable_positions(5, reach(1, 640, 650))),
             None
         );
         assert_eq!(
-            memory.hear(C, durable_positions(4, reach(1, 0, 640))),
+            memory.record_report(C, durable_positions(4, reach(1, 0, 640))),
             None,
             "that much was there"
         );
         let late = memory
-            .hear(C, durable_positions(4, reach(1, 0, 700)))
+            .record_report(C, durable_positions(4, reach(1, 0, 700)))
             .unwrap();
         assert_eq!(
             (late.data.unwrap().start, late.data.unwrap().reach.group),
             (4, 700)
         );
         assert_eq!(
-            memory.hear(C, durable_positions(5, reach(2, 1, 2))),
+            memory.record_report(C, durable_positions(5, reach(2, 1, 2))),
             None,
             "until it is made good"
         );
@@ -446,7 +452,7 @@ mod tests {
     #[test]
     fn what_one_remembers_is_enough_and_all_are_waited_for_but_not_for_ever() {
         let others = BTreeSet::from([B, C]);
-        let mut doubt = Doubt::new(reach(1, 640, 640), 3000);
+        let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
         assert_eq!(
             doubt.verdict(&BTreeSet::new(), 0),
             Verdict::Whole,
@@ -457,12 +463,12 @@ mod tests {
             Verdict::Wait,
             "nobody has spoken"
         );
-        doubt.hear(B, Some(&reach(1, 0, 640)));
+        doubt.record_report(B, Some(&reach(1, 0, 640)));
         assert_eq!(
             (
                 doubt.verdict(&others, 2999),
-                doubt.has_heard(B),
-                doubt.has_heard(C)
+                doubt.has_response_from(B),
+                doubt.has_response_from(C)
             ),
             (Verdict::Wait, true, false)
         );
@@ -473,15 +479,15 @@ mod tests {
             Verdict::Wait,
             "two of five are no majority"
         );
-        doubt.hear(C, Some(&reach(1, 0, 641)));
+        doubt.record_report(C, Some(&reach(1, 0, 641)));
         let gap = Gap::WentBack { from: 641, to: 640 };
         assert_eq!(doubt.verdict(&others, 0), Verdict::Misses(gap));
         assert_eq!(gap.in_words(), "went back from group 641 to 640");
-        let mut doubt = Doubt::new(reach(1, 640, 640), 3000);
-        doubt.hear(B, None);
-        doubt.hear(C, None);
+        let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
+        doubt.record_report(B, None);
+        doubt.record_report(C, None);
         assert_eq!(doubt.verdict(&others, 0), Verdict::Whole);
-        doubt.hear(C, Some(&reach(2, 0, 3)));
+        doubt.record_report(C, Some(&reach(2, 0, 3)));
         assert_eq!(
             doubt.verdict(&others, 0),
             Verdict::Misses(Gap::Another { from: 3 })

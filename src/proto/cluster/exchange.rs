@@ -8,8 +8,8 @@
 //! changed, which leaves writes in flight and pending hints alone. A repair merges in both
 //! directions and never overwrites.
 //!
-//! The same owner of a pair always starts ([`asks`]), so a pair never compares a partition twice at
-//! once.
+//! The same owner of a pair always starts ([`starts_comparison`]), so a pair never compares a
+//! partition twice at once.
 //!
 //! Source: DeCandia 2007 §4.7.
 
@@ -28,9 +28,9 @@ mod tests;
 
 /// The pause before a difference is checked again. A write can be in flight for a second before its
 /// owner counts as silent.
-pub const LOOK_AGAIN_MS: u64 = 2_000;
-/// How long the other owner may take for one answer.
-pub const ANSWER_MS: u64 = 2_000;
+pub const RECHECK_DELAY_MS: u64 = 2_000;
+/// How long the other owner may take for one response.
+pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
 /// The pause between two samples of the leaves.
 pub const SAMPLE_AGAIN_MS: u64 = 1_000;
 /// A search samples the leaves again after so many pages, because hints may have closed the
@@ -40,14 +40,14 @@ const PAGES_PER_SAMPLE: u32 = 4;
 pub const SUSPECTS_MAX: usize = 2_000;
 
 /// Whether this owner starts the comparisons of a partition with `other`.
-pub fn asks(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
+pub fn starts_comparison(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
     // Each node of a pair starts for every second partition.
-    let lower =
+    let lower_id_starts =
         me.0.wrapping_add(other.0)
             .wrapping_add(u64::from(partition.0))
             % 2
             == 0;
-    me != other && (me < other) == lower
+    me != other && (me < other) == lower_id_starts
 }
 
 /// A node's Merkle root of a partition, over the buckets that the other node also owns.
@@ -81,53 +81,53 @@ pub struct Pair {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
     /// Ask for the other owner's trees, and compare them with the local ones: [`Compare::leaves`].
-    AskLeaves {
+    RequestLeaves {
         /// The request's number, which the response repeats.
-        question: u64,
+        request_id: u64,
     },
     /// Ask for a page of fingerprints in this scope, and read the local ones up to its end:
     /// [`Compare::digests`].
-    AskDigests {
-        question: u64,
+    RequestDigests {
+        request_id: u64,
         scope: Scope,
         /// `None` starts at the beginning.
         after: Option<P>,
     },
-    /// Read the current fingerprints of these keys on both owners: [`Compare::looked_again`].
-    LookAgain {
-        question: u64,
+    /// Read the current fingerprints of these keys on both owners: [`Compare::rechecked`].
+    Recheck {
+        request_id: u64,
         /// In order.
         keys: Vec<P>,
     },
     /// Fetch and merge these objects. Call [`Compare::brought`] when they are durable.
-    Bring {
-        question: u64,
+    Fetch {
+        request_id: u64,
         /// In order.
         keys: Vec<P>,
     },
     /// Send the current local objects that differ from the other owner's: [`Compare::sent`].
     Send {
-        question: u64,
+        request_id: u64,
         /// Each key with the other owner's fingerprint.
         keys: Vec<(P, Option<u64>)>,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum ComparePhase {
     Leaves,
     BetweenSamples,
     Digests,
-    Rest,
-    LookAgain,
-    Bring,
+    BeforeRecheck,
+    Recheck,
+    Fetch,
     Send,
     End,
 }
 
 /// The totals of a completed comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Ended {
+pub struct CompareTotals {
     /// Keys that differed both times.
     pub differing: usize,
     /// Fetched objects that changed the local copy.
@@ -139,9 +139,9 @@ pub struct Ended {
 /// One comparison of one partition with one other owner.
 #[derive(Debug)]
 pub struct Compare<P> {
-    step: Step,
-    question: u64,
-    until_ms: u64,
+    phase: ComparePhase,
+    request_id: u64,
+    deadline_ms: u64,
     mode: Mode,
     /// `None` before the first sample.
     difference: Option<Difference>,
@@ -149,47 +149,52 @@ pub struct Compare<P> {
     after: Option<P>,
     at_end: bool,
     suspects: BTreeMap<P, Pair>,
-    done: Ended,
-    broken: bool,
-    todo: Option<Effect<P>>,
+    totals: CompareTotals,
+    is_aborted: bool,
+    effect: Option<Effect<P>>,
 }
 
 impl<P: Clone + Ord> Compare<P> {
     #[must_use]
     pub fn begin(mode: Mode, now_ms: u64) -> Self {
-        let step = Step::Leaves;
-        let until_ms = now_ms + ANSWER_MS;
-        let todo = Some(Effect::AskLeaves { question: 1 });
+        let phase = ComparePhase::Leaves;
+        let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+        let effect = Some(Effect::RequestLeaves { request_id: 1 });
         Self {
-            step,
-            question: 1,
-            until_ms,
+            phase,
+            request_id: 1,
+            deadline_ms,
             mode,
             difference: None,
             pages: 0,
             after: None,
             at_end: false,
             suspects: BTreeMap::new(),
-            done: Ended::default(),
-            broken: false,
-            todo,
+            totals: CompareTotals::default(),
+            is_aborted: false,
+            effect,
         }
     }
 
-    fn ask(&mut self, step: Step, now_ms: u64, effect: impl FnOnce(&Self, u64) -> Effect<P>) {
-        self.step = step;
-        self.question += 1;
-        self.until_ms = now_ms + ANSWER_MS;
-        self.todo = Some(effect(self, self.question));
+    fn request(
+        &mut self,
+        phase: ComparePhase,
+        now_ms: u64,
+        effect: impl FnOnce(&Self, u64) -> Effect<P>,
+    ) {
+        self.phase = phase;
+        self.request_id += 1;
+        self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+        self.effect = Some(effect(self, self.request_id));
     }
 
-    fn is_awaited(&self, question: u64, step: Step) -> bool {
-        question == self.question && step == self.step
+    fn is_awaited(&self, request_id: u64, phase: ComparePhase) -> bool {
+        request_id == self.request_id && phase == self.phase
     }
 
-    /// Takes a sample of the difference between the owners' trees.
-    pub fn leaves(&mut self, question: u64, mut sample: Difference, now_ms: u64) {
-        if !self.is_awaited(question, Step::Leaves) {
+    /// Handles a sample of the difference between the owners' trees.
+    pub fn leaves(&mut self, request_id: u64, mut sample: Difference, now_ms: u64) {
+        if !self.is_awaited(request_id, ComparePhase::Leaves) {
             return;
         }
 
@@ -201,67 +206,69 @@ impl<P: Clone + Ord> Compare<P> {
             None => {}
         }
         if sample.is_empty() {
-            self.step = Step::End;
+            self.phase = ComparePhase::End;
             return;
         }
 
         let is_first = self.difference.replace(sample).is_none();
         if is_first && self.mode != Mode::Settled {
-            (self.step, self.until_ms) = (Step::BetweenSamples, now_ms + SAMPLE_AGAIN_MS);
+            (self.phase, self.deadline_ms) =
+                (ComparePhase::BetweenSamples, now_ms + SAMPLE_AGAIN_MS);
         } else {
-            self.ask_digests(now_ms);
+            self.request_digests(now_ms);
         }
     }
 
-    fn ask_leaves(&mut self, now_ms: u64) {
-        self.ask(Step::Leaves, now_ms, |_, question| Effect::AskLeaves {
-            question,
+    fn request_leaves(&mut self, now_ms: u64) {
+        self.request(ComparePhase::Leaves, now_ms, |_, request_id| {
+            Effect::RequestLeaves { request_id }
         });
     }
 
     fn next_page(&mut self, now_ms: u64) {
         if self.pages.is_multiple_of(PAGES_PER_SAMPLE) {
-            self.ask_leaves(now_ms)
+            self.request_leaves(now_ms)
         } else {
-            self.ask_digests(now_ms)
+            self.request_digests(now_ms)
         }
     }
 
-    fn ask_digests(&mut self, now_ms: u64) {
-        self.ask(Step::Digests, now_ms, |this, question| Effect::AskDigests {
-            question,
-            scope: this
-                .difference
-                .as_ref()
-                .map(Difference::scope)
-                .unwrap_or_default(),
-            after: this.after.clone(),
+    fn request_digests(&mut self, now_ms: u64) {
+        self.request(ComparePhase::Digests, now_ms, |this, request_id| {
+            Effect::RequestDigests {
+                request_id,
+                scope: this
+                    .difference
+                    .as_ref()
+                    .map(Difference::scope)
+                    .unwrap_or_default(),
+                after: this.after.clone(),
+            }
         });
     }
 
-    /// Takes both owners' fingerprints from the requested key up to `last`. `last` is `None` at the
-    /// end of the partition.
+    /// Handles both owners' fingerprints from the requested key up to `last`. `last` is `None` at
+    /// the end of the partition.
     pub fn digests(
         &mut self,
-        question: u64,
+        request_id: u64,
         mine: impl IntoIterator<Item = (P, u64)>,
         theirs: impl IntoIterator<Item = (P, u64)>,
         last: Option<P>,
         now_ms: u64,
     ) {
-        if !self.is_awaited(question, Step::Digests) {
+        if !self.is_awaited(request_id, ComparePhase::Digests) {
             return;
         }
+
         let mut page: BTreeMap<P, Pair> = mine
             .into_iter()
             .map(|(key, mine)| {
-                (
-                    key,
-                    Pair {
-                        mine: Some(mine),
-                        theirs: None,
-                    },
-                )
+                let pair = Pair {
+                    mine: Some(mine),
+                    theirs: None,
+                };
+                (key, pair)
             })
             .collect();
         for (key, theirs) in theirs {
@@ -276,21 +283,23 @@ impl<P: Clone + Ord> Compare<P> {
             page.into_iter()
                 .filter(|(_, pair)| pair.mine != pair.theirs),
         );
+
         self.pages += 1;
         self.at_end = last.is_none();
         self.after = last.or(self.after.take());
+
         if !self.at_end && self.suspects.len() < SUSPECTS_MAX {
             return self.next_page(now_ms);
         }
         if self.suspects.is_empty() {
-            return self.on_with_the_rest(now_ms);
+            return self.continue_search(now_ms);
         }
-        (self.step, self.until_ms) = (Step::Rest, now_ms + LOOK_AGAIN_MS);
+        (self.phase, self.deadline_ms) = (ComparePhase::BeforeRecheck, now_ms + RECHECK_DELAY_MS);
     }
 
-    /// Takes the current fingerprints of the keys that differed.
-    pub fn looked_again(&mut self, question: u64, now: &BTreeMap<P, Pair>, now_ms: u64) {
-        if !self.is_awaited(question, Step::LookAgain) {
+    /// Handles the current fingerprints of the keys that differed.
+    pub fn rechecked(&mut self, request_id: u64, fingerprints: &BTreeMap<P, Pair>, now_ms: u64) {
+        if !self.is_awaited(request_id, ComparePhase::Recheck) {
             return;
         }
 
@@ -298,102 +307,118 @@ impl<P: Clone + Ord> Compare<P> {
         // partition the change is usually a repair by a third owner, which nothing passes on.
         let is_settled = self.mode == Mode::Settled;
         self.suspects.retain(|key, pair| {
-            let Some(current) = now.get(key) else {
+            let Some(current) = fingerprints.get(key) else {
                 return false;
             };
             let is_unchanged = std::mem::replace(pair, *current) == *current;
             is_unchanged || (is_settled && current.mine != current.theirs)
         });
-        self.done.differing += self.suspects.len();
-        let there = |(key, pair): (&P, &Pair)| pair.theirs.is_some().then(|| key.clone());
-        let keys: Vec<P> = self.suspects.iter().filter_map(there).collect();
+        self.totals.differing += self.suspects.len();
+
+        let keys: Vec<P> = self
+            .suspects
+            .iter()
+            .filter(|(_, pair)| pair.theirs.is_some())
+            .map(|(key, _)| key.clone())
+            .collect();
         if keys.is_empty() {
             self.send(now_ms);
         } else {
-            self.ask(Step::Bring, now_ms, |_, question| Effect::Bring {
-                question,
+            self.request(ComparePhase::Fetch, now_ms, |_, request_id| Effect::Fetch {
+                request_id,
                 keys,
             });
         }
     }
 
-    /// The fetched objects are merged and durable. `changed` of them changed the local copy.
-    pub fn brought(&mut self, question: u64, changed: usize, now_ms: u64) {
-        if self.is_awaited(question, Step::Bring) {
-            self.done.brought += changed;
+    /// Records that the fetched objects are merged and durable. `changed` of them changed the local
+    /// copy.
+    pub fn brought(&mut self, request_id: u64, changed: usize, now_ms: u64) {
+        if self.is_awaited(request_id, ComparePhase::Fetch) {
+            self.totals.brought += changed;
             self.send(now_ms);
         }
     }
 
     fn send(&mut self, now_ms: u64) {
-        let here =
-            |(key, pair): (&P, &Pair)| pair.mine.is_some().then(|| (key.clone(), pair.theirs));
-        let keys: Vec<_> = self.suspects.iter().filter_map(here).collect();
+        let keys: Vec<_> = self
+            .suspects
+            .iter()
+            .filter(|(_, pair)| pair.mine.is_some())
+            .map(|(key, pair)| (key.clone(), pair.theirs))
+            .collect();
         if keys.is_empty() {
-            self.on_with_the_rest(now_ms);
+            self.continue_search(now_ms);
         } else {
-            self.ask(Step::Send, now_ms, |_, question| Effect::Send {
-                question,
+            self.request(ComparePhase::Send, now_ms, |_, request_id| Effect::Send {
+                request_id,
                 keys,
             });
         }
     }
 
-    /// The other owner has merged `count` objects.
-    pub fn sent(&mut self, question: u64, count: usize, now_ms: u64) {
-        if self.is_awaited(question, Step::Send) {
-            self.done.sent += count;
-            self.on_with_the_rest(now_ms);
+    /// Records that the other owner has merged `count` objects.
+    pub fn sent(&mut self, request_id: u64, count: usize, now_ms: u64) {
+        if self.is_awaited(request_id, ComparePhase::Send) {
+            self.totals.sent += count;
+            self.continue_search(now_ms);
         }
     }
 
-    fn on_with_the_rest(&mut self, now_ms: u64) {
+    fn continue_search(&mut self, now_ms: u64) {
         self.suspects.clear();
         if self.at_end {
-            self.step = Step::End
+            self.phase = ComparePhase::End
         } else {
             self.next_page(now_ms)
         }
     }
 
-    /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts
-    /// over.
-    pub fn refused(&mut self, question: u64) {
-        if question == self.question && !matches!(self.step, Step::Rest | Step::BetweenSamples) {
-            self.break_off();
+    /// Aborts the comparison, because the other owner is silent or refuses, or a write to disk
+    /// failed. A later comparison starts over.
+    pub fn refused(&mut self, request_id: u64) {
+        if request_id == self.request_id
+            && !matches!(
+                self.phase,
+                ComparePhase::BeforeRecheck | ComparePhase::BetweenSamples
+            )
+        {
+            self.abort();
         }
     }
 
-    fn break_off(&mut self) {
-        (self.step, self.broken, self.todo) = (Step::End, true, None);
+    fn abort(&mut self) {
+        (self.phase, self.is_aborted, self.effect) = (ComparePhase::End, true, None);
         self.suspects.clear();
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
-        self.todo.take()
+        self.effect.take()
     }
 
     pub fn poll_timeout(&self) -> u64 {
-        self.until_ms
+        self.deadline_ms
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if now_ms < self.until_ms {
+        if now_ms < self.deadline_ms {
             return;
         }
-        match self.step {
-            Step::Rest => {
+
+        match self.phase {
+            ComparePhase::BeforeRecheck => {
                 let keys = self.suspects.keys().cloned().collect();
-                self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain {
-                    question,
-                    keys,
+                self.request(ComparePhase::Recheck, now_ms, |_, request_id| {
+                    Effect::Recheck { request_id, keys }
                 });
             }
-            Step::BetweenSamples => self.ask_leaves(now_ms),
-            Step::End => {}
-            Step::Leaves | Step::Digests | Step::LookAgain | Step::Bring | Step::Send => {
-                self.break_off()
-            }
+            ComparePhase::BetweenSamples => self.request_leaves(now_ms),
+            ComparePhase::End => {}
+            ComparePhase::Leaves
+            | ComparePhase::Digests
+            | ComparePhase::Recheck
+            | ComparePhase::Fetch
+            | ComparePhase::Send => self.abort(),
         }
     }
 
@@ -408,11 +433,11 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     pub fn has_ended(&self) -> bool {
-        self.step == Step::End
+        self.phase == ComparePhase::End
     }
 
-    /// `None` unless the comparison ran to its end.
-    pub fn outcome(&self) -> Option<Ended> {
-        (self.has_ended() && !self.broken).then_some(self.done)
+    /// Returns the totals, or `None` unless the comparison ran to its end.
+    pub fn outcome(&self) -> Option<CompareTotals> {
+        (self.has_ended() && !self.is_aborted).then_some(self.totals)
     }
 }

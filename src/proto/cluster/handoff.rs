@@ -19,11 +19,11 @@ use ringfort_base::id::NodeId;
 /// The pause after every source has refused or stayed silent.
 pub const RETRY_MS: u64 = 500;
 /// How long a source may take for one page.
-pub const PAGE_MS: u64 = 2_000;
+pub const PAGE_TIMEOUT_MS: u64 = 2_000;
 
 /// What a node has of a partition before it pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Here {
+pub enum LocalCopy {
     /// Too little to make digests worthwhile.
     Nothing,
     /// Data from an earlier pull or an earlier ownership.
@@ -35,33 +35,33 @@ pub enum Here {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
     /// Ask for the next page of objects.
-    AskObjects {
+    RequestObjects {
         from: NodeId,
         /// The request's number. The response repeats it, so that late responses can be ignored.
-        question: u64,
+        request_id: u64,
         /// The last key received; `None` starts at the beginning.
         after: Option<P>,
     },
     /// Ask for the next page of digests.
-    AskDigests {
+    RequestDigests {
         from: NodeId,
-        question: u64,
+        request_id: u64,
         after: Option<P>,
     },
     /// Ask for these objects, whose digests differ.
-    AskThese {
+    RequestDiffering {
         from: NodeId,
-        question: u64,
+        request_id: u64,
         /// In order.
         keys: Vec<P>,
     },
     /// All of this source is merged and durable. Ask `ring` whether that is enough, then call
-    /// [`Pull::go_on`] or stop.
+    /// [`Pull::start_next_source`] or stop.
     Merged { from: NodeId },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Step {
+enum CopyPhase {
     Objects,
     Digests,
     /// Objects whose digests differed; then the next page of digests.
@@ -71,7 +71,7 @@ enum Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Copying<P> {
     from: NodeId,
-    step: Step,
+    step: CopyPhase,
     after: Option<P>,
     /// No keys follow `after`.
     at_end: bool,
@@ -92,7 +92,7 @@ pub struct Pull<P> {
     /// The source adopted the epoch before its first page, so the other owners also have its later
     /// writes.
     cursors: BTreeMap<NodeId, P>,
-    /// The next of `sources` to try.
+    /// The index of the next source to try, modulo the number of sources.
     turn: usize,
     copying: Option<Copying<P>>,
     rest_until_ms: u64,
@@ -103,14 +103,14 @@ pub struct Pull<P> {
 }
 
 impl<P: Clone> Pull<P> {
-    /// `sources` is in order of preference.
-    pub fn new(me: NodeId, sources: Vec<NodeId>, here: Here) -> Self {
-        let merged = if here == Here::All {
+    /// Creates an idle pull. `sources` is in order of preference.
+    pub fn new(me: NodeId, sources: Vec<NodeId>, local: LocalCopy) -> Self {
+        let merged = if local == LocalCopy::All {
             BTreeSet::from([me])
         } else {
             BTreeSet::new()
         };
-        let some = here != Here::Nothing;
+        let some = local != LocalCopy::Nothing;
         let sources = sources.into_iter().filter(|source| *source != me).collect();
         let cursors = BTreeMap::new();
         Self {
@@ -126,9 +126,13 @@ impl<P: Clone> Pull<P> {
         }
     }
 
-    /// The starting point of the next pull, if this one ends early.
-    pub fn here(&self) -> Here {
-        if self.some { Here::Some } else { Here::Nothing }
+    /// Returns the starting point of the next pull, in case this one ends early.
+    pub fn local_copy(&self) -> LocalCopy {
+        if self.some {
+            LocalCopy::Some
+        } else {
+            LocalCopy::Nothing
+        }
     }
 
     pub fn merged(&self) -> &BTreeSet<NodeId> {
@@ -136,19 +140,22 @@ impl<P: Clone> Pull<P> {
     }
 
     /// Starts on the next source, after a pause if all were tried.
-    pub fn go_on(&mut self, now_ms: u64) {
+    pub fn start_next_source(&mut self, now_ms: u64) {
         if self.copying.is_some() || now_ms < self.rest_until_ms {
             return;
         }
+
         let count = self.sources.len();
         for _ in 0..count {
             let source = self.sources.get(self.turn % count).copied();
             self.turn += 1;
-            if let Some(from) = source.filter(|source| !self.merged.contains(source)) {
+            if let Some(from) = source
+                && !self.merged.contains(&from)
+            {
                 let step = if self.some {
-                    Step::Digests
+                    CopyPhase::Digests
                 } else {
-                    Step::Objects
+                    CopyPhase::Objects
                 };
                 let after = self.cursors.get(&from).cloned();
                 self.copying = Some(Copying {
@@ -159,65 +166,73 @@ impl<P: Clone> Pull<P> {
                     until_ms: None,
                     storing: 0,
                 });
-                self.ask(now_ms);
+                self.request_page(now_ms);
                 return;
             }
         }
+
         self.rest_until_ms = now_ms + RETRY_MS;
     }
 
-    fn ask(&mut self, now_ms: u64) {
+    fn request_page(&mut self, now_ms: u64) {
         let Some(copying) = &mut self.copying else {
             return;
         };
+
         self.question += 1;
         let from = copying.from;
         let after = copying.after.clone();
-        let question = self.question;
-        copying.until_ms = Some(now_ms + PAGE_MS);
+        let request_id = self.question;
+        copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
+
         self.todo = Some(match copying.step {
-            Step::Objects => Effect::AskObjects {
+            CopyPhase::Objects => Effect::RequestObjects {
                 from,
-                question,
+                request_id,
                 after,
             },
-            Step::Digests | Step::These => {
-                copying.step = Step::Digests;
-                Effect::AskDigests {
+            CopyPhase::Digests | CopyPhase::These => {
+                copying.step = CopyPhase::Digests;
+                Effect::RequestDigests {
                     from,
-                    question,
+                    request_id,
                     after,
                 }
             }
         });
     }
 
-    /// Takes a page of `count` objects that ends at `last`. After [`Effect::AskThese`], `last` and
-    /// `more` are ignored. The driver merges each object and calls [`Pull::stored`] with the same
-    /// number once it is durable.
+    /// Handles a page of `count` objects that ends at `last`. After [`Effect::RequestDiffering`],
+    /// `last` and `more` are ignored. The driver merges each object and calls [`Pull::stored`] with
+    /// the same number once it is durable.
     pub fn objects(
         &mut self,
-        question: u64,
+        request_id: u64,
         count: usize,
         last: Option<P>,
         more: bool,
         now_ms: u64,
     ) {
-        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else {
+        if request_id != self.question {
+            return;
+        }
+        let Some(copying) = &mut self.copying else {
             return;
         };
+
         match copying.step {
-            Step::Objects => {
+            CopyPhase::Objects => {
                 copying.after = last.or(copying.after.take());
                 copying.at_end = !more;
             }
-            Step::These => {}
-            Step::Digests => return,
+            CopyPhase::These => {}
+            CopyPhase::Digests => return,
         }
+
         copying.storing += count;
         self.some |= count > 0;
         copying.until_ms = None;
-        self.step_on(now_ms);
+        self.advance(now_ms);
     }
 
     /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching
@@ -226,60 +241,66 @@ impl<P: Clone> Pull<P> {
     /// marked synced, because that mark is in a separate file.
     pub fn digests(
         &mut self,
-        question: u64,
+        request_id: u64,
         differing: Vec<P>,
         last: Option<P>,
         more: bool,
         now_ms: u64,
     ) {
-        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else {
-            return;
-        };
-        if copying.step != Step::Digests {
+        if request_id != self.question {
             return;
         }
+        let Some(copying) = &mut self.copying else {
+            return;
+        };
+        if copying.step != CopyPhase::Digests {
+            return;
+        }
+
         copying.after = last.or(copying.after.take());
         copying.at_end = !more;
         if differing.is_empty() {
             copying.until_ms = None;
-            self.step_on(now_ms);
+            self.advance(now_ms);
         } else {
-            copying.step = Step::These;
-            copying.until_ms = Some(now_ms + PAGE_MS);
+            copying.step = CopyPhase::These;
+            copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
             self.question += 1;
             let from = copying.from;
-            let question = self.question;
-            self.todo = Some(Effect::AskThese {
+            let request_id = self.question;
+            self.todo = Some(Effect::RequestDiffering {
                 from,
-                question,
+                request_id,
                 keys: differing,
             });
         }
     }
 
-    /// One received object has become durable.
-    pub fn stored(&mut self, question: u64, now_ms: u64) {
-        if question != self.question {
+    /// Records that one received object has become durable.
+    pub fn stored(&mut self, request_id: u64, now_ms: u64) {
+        if request_id != self.question {
             return;
         }
         if let Some(copying) = &mut self.copying {
             copying.storing = copying.storing.saturating_sub(1);
         }
-        self.step_on(now_ms);
+        self.advance(now_ms);
     }
 
     /// Once nothing is in flight or being stored, asks for the next page or finishes the source.
-    fn step_on(&mut self, now_ms: u64) {
+    fn advance(&mut self, now_ms: u64) {
         let Some(copying) = &mut self.copying else {
             return;
         };
         if copying.until_ms.is_some() || copying.storing > 0 {
             return;
         }
+
         if !copying.at_end {
-            self.cursors
-                .extend(copying.after.clone().map(|after| (copying.from, after)));
-            self.ask(now_ms);
+            if let Some(after) = &copying.after {
+                self.cursors.insert(copying.from, after.clone());
+            }
+            self.request_page(now_ms);
             return;
         }
         let from = copying.from;
@@ -289,27 +310,33 @@ impl<P: Clone> Pull<P> {
         self.todo = Some(Effect::Merged { from });
     }
 
-    /// The source has not adopted the epoch, is not synced or is unreachable. Moves on to the next
-    /// one.
-    pub fn refused(&mut self, question: u64, now_ms: u64) {
-        if self.copying.is_some() && question == self.question {
-            self.give_up(now_ms);
+    /// Moves on to the next source, because this one has not adopted the epoch, is not synced or is
+    /// unreachable.
+    pub fn refused(&mut self, request_id: u64, now_ms: u64) {
+        if self.copying.is_some() && request_id == self.question {
+            self.abandon_source(now_ms);
         }
     }
 
-    fn give_up(&mut self, now_ms: u64) {
+    fn abandon_source(&mut self, now_ms: u64) {
         // Objects of this source that are still being stored must not count for the next one.
         self.question += 1;
         self.copying = None;
+
         // Pause after a full round: the sources may need time to adopt the epoch, or may be down.
         // Merged sources are skipped and do not end a round.
         let tried = self.turn % self.sources.len().max(1);
-        let mut left = self.sources.iter().skip(tried).filter(|_| tried > 0);
-        if left.all(|source| self.merged.contains(source)) {
+        let is_round_over = tried == 0
+            || self
+                .sources
+                .iter()
+                .skip(tried)
+                .all(|source| self.merged.contains(source));
+        if is_round_over {
             self.turn = 0;
             self.rest_until_ms = now_ms + RETRY_MS;
         }
-        self.go_on(now_ms);
+        self.start_next_source(now_ms);
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
@@ -331,17 +358,17 @@ impl<P: Clone> Pull<P> {
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match &self.copying {
             Some(copying) if copying.until_ms.is_some_and(|until| now_ms >= until) => {
-                self.give_up(now_ms)
+                self.abandon_source(now_ms)
             }
             Some(_) => {}
-            None => self.go_on(now_ms),
+            None => self.start_next_source(now_ms),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Effect, Here, PAGE_MS, Pull, RETRY_MS};
+    use super::{Effect, LocalCopy, PAGE_TIMEOUT_MS, Pull, RETRY_MS};
     use ringfort_base::id::NodeId;
 
     const ME: NodeId = NodeId(9);
@@ -350,13 +377,13 @@ mod tests {
 
     #[test]
     fn the_first_source_gives_everything_and_the_second_what_differs() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        pull.start_next_source(0);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: A,
-                question: 1,
+                request_id: 1,
                 after: None
             })
         );
@@ -366,29 +393,29 @@ mod tests {
         pull.stored(1, 3);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: A,
-                question: 2,
+                request_id: 2,
                 after: Some(7)
             })
         );
         pull.objects(2, 0, None, false, 4);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
-        pull.go_on(5);
+        pull.start_next_source(5);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: B,
-                question: 3,
+                request_id: 3,
                 after: None
             })
         );
         pull.digests(3, vec![3, 5], Some(6), true, 6);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskThese {
+            Some(Effect::RequestDiffering {
                 from: B,
-                question: 4,
+                request_id: 4,
                 keys: vec![3, 5]
             })
         );
@@ -397,9 +424,9 @@ mod tests {
         pull.stored(4, 9);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: B,
-                question: 5,
+                request_id: 5,
                 after: Some(6)
             })
         );
@@ -410,29 +437,29 @@ mod tests {
 
     #[test]
     fn a_source_that_refuses_or_is_silent_makes_way_and_is_asked_again_after_a_rest() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 1);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: B,
-                question: 3,
+                request_id: 3,
                 after: None
             })
         );
-        pull.handle_timeout(1 + PAGE_MS);
+        pull.handle_timeout(1 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None);
-        assert_eq!(pull.poll_timeout(), 1 + PAGE_MS + RETRY_MS);
-        pull.objects(3, 1, Some(1), false, 2 + PAGE_MS);
+        assert_eq!(pull.poll_timeout(), 1 + PAGE_TIMEOUT_MS + RETRY_MS);
+        pull.objects(3, 1, Some(1), false, 2 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None, "it was given up");
-        pull.handle_timeout(1 + PAGE_MS + RETRY_MS);
+        pull.handle_timeout(1 + PAGE_TIMEOUT_MS + RETRY_MS);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: A,
-                question: 5,
+                request_id: 5,
                 after: None
             })
         );
@@ -440,25 +467,25 @@ mod tests {
 
     #[test]
     fn what_is_stored_of_one_source_is_not_counted_for_another() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(1), true, 1);
         pull.refused(1, 2);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: B,
-                question: 3,
+                request_id: 3,
                 after: None
             })
         );
         pull.digests(3, vec![2], None, false, 3);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskThese {
+            Some(Effect::RequestDiffering {
                 from: B,
-                question: 4,
+                request_id: 4,
                 keys: vec![2]
             })
         );
@@ -471,17 +498,17 @@ mod tests {
 
     #[test]
     fn what_an_earlier_pull_brought_is_not_brought_again() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
-        pull.go_on(0);
-        assert_eq!(pull.here(), Here::Nothing);
+        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        pull.start_next_source(0);
+        assert_eq!(pull.local_copy(), LocalCopy::Nothing);
         pull.objects(1, 2, Some(7), true, 1);
-        let mut next = Pull::<u8>::new(ME, vec![A, B], pull.here());
-        next.go_on(2);
+        let mut next = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
+        next.start_next_source(2);
         assert_eq!(
             next.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: A,
-                question: 1,
+                request_id: 1,
                 after: None
             })
         );
@@ -490,26 +517,26 @@ mod tests {
 
     #[test]
     fn a_source_that_is_gone_is_not_asked_without_a_rest_however_many_are_merged() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 0);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: B,
-                question: 3,
+                request_id: 3,
                 after: None
             })
         );
         pull.objects(3, 0, None, false, 0);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
-        pull.go_on(0);
+        pull.start_next_source(0);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: A,
-                question: 4,
+                request_id: 4,
                 after: None
             })
         );
@@ -522,12 +549,12 @@ mod tests {
                 "round {round}"
             );
             pull.handle_timeout(now_ms + RETRY_MS);
-            let question = 6 + 2 * round;
+            let request_id = 6 + 2 * round;
             assert_eq!(
                 pull.poll_effect(),
-                Some(Effect::AskDigests {
+                Some(Effect::RequestDigests {
                     from: A,
-                    question,
+                    request_id,
                     after: None
                 })
             );
@@ -536,16 +563,16 @@ mod tests {
 
     #[test]
     fn a_source_goes_on_where_it_was_behind_the_last_page_that_is_stored() {
-        let mut pull = Pull::<u8>::new(ME, vec![A], Here::Nothing);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(ME, vec![A], LocalCopy::Nothing);
+        pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(7), true, 0);
         pull.stored(1, 0);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskObjects {
+            Some(Effect::RequestObjects {
                 from: A,
-                question: 2,
+                request_id: 2,
                 after: Some(7)
             })
         );
@@ -556,9 +583,9 @@ mod tests {
         let asked = pull.poll_effect();
         assert_eq!(
             asked,
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: A,
-                question: 4,
+                request_id: 4,
                 after: Some(7)
             }),
             "of the second page one is not"
@@ -569,18 +596,18 @@ mod tests {
         pull.handle_timeout(2 * RETRY_MS);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: A,
-                question: 7,
+                request_id: 7,
                 after: Some(7)
             })
         );
         pull.digests(7, vec![], Some(9), true, 2 * RETRY_MS);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: A,
-                question: 8,
+                request_id: 8,
                 after: Some(9)
             })
         );
@@ -590,13 +617,13 @@ mod tests {
 
     #[test]
     fn a_node_that_holds_the_partition_asks_for_differences_only() {
-        let mut pull = Pull::<u8>::new(A, vec![A, B], Here::All);
-        pull.go_on(0);
+        let mut pull = Pull::<u8>::new(A, vec![A, B], LocalCopy::All);
+        pull.start_next_source(0);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::AskDigests {
+            Some(Effect::RequestDigests {
                 from: B,
-                question: 1,
+                request_id: 1,
                 after: None
             })
         );

@@ -6,8 +6,8 @@
 //! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
 //! ```
 //!
-//! The length distinguishes a truncated token from an altered one. The cluster judges expiry. The
-//! joining machine's verdict is only a hint, because its clock may be wrong. The cluster stores
+//! The length distinguishes a truncated token from an altered one. The cluster checks the expiry.
+//! The joining machine's check is only a hint, because its clock may be wrong. The cluster stores
 //! only the SHA-256 of the secret.
 
 use serde::{Deserialize, Serialize};
@@ -74,7 +74,7 @@ pub fn secret_hash(secret: &Redacted<[u8; 32]>) -> [u8; 32] {
 }
 
 impl JoinToken {
-    /// The line to copy. It is a secret.
+    /// Returns the line to copy, which is a secret.
     pub fn reveal(&self) -> String {
         let Self {
             seeds,
@@ -92,11 +92,13 @@ impl JoinToken {
             expires_ms,
             seeds,
         };
+
         let body = postcard::to_vec(&body).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here, and any test would find that
             // bug.
             unreachable!("a token must be representable: {error}")
         });
+
         // A longer body exceeds every limit, so the parser rejects it anyway.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len, &body].concat();
@@ -107,26 +109,27 @@ impl JoinToken {
         )
     }
 
-    /// Ignores white space, which a mail program may have inserted.
+    /// Parses a token. It ignores white space, which a mail program may have inserted.
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text: String = text
             .chars()
             .filter(|c| !c.is_ascii_whitespace())
             .take(JOIN_TOKEN_CHARS_MAX + 1)
             .collect();
-        let letters = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
+        let encoded = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
         if text.len() > JOIN_TOKEN_CHARS_MAX {
             return Err(BadToken::Long);
         }
-        if !letters
+        if !encoded
             .bytes()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'))
         {
             return Err(BadToken::Changed);
         }
-        let whole = letters.len() - letters.len() % 4;
-        let start = letters
-            .get(..whole)
+        // The head is decoded first, from whole groups of four characters, to detect a truncation.
+        let aligned_len = encoded.len() - encoded.len() % 4;
+        let start = encoded
+            .get(..aligned_len)
             .and_then(codec::from_base64url)
             .ok_or(BadToken::Changed)?;
         let Some(&[version, low, high]) = start.first_chunk::<HEAD_BYTES>() else {
@@ -135,16 +138,19 @@ impl JoinToken {
         if version != VERSION {
             return Err(BadToken::Version { found: version });
         }
+
         let len = HEAD_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
         // Each letter holds six bits.
-        if letters.len() < (len * 4).div_ceil(3) {
+        if encoded.len() < (len * 4).div_ceil(3) {
             return Err(BadToken::Cut);
         }
-        let bytes = codec::from_base64url(letters).ok_or(BadToken::Changed)?;
+
+        let bytes = codec::from_base64url(encoded).ok_or(BadToken::Changed)?;
         let (rest, crc) = bytes.split_last_chunk::<CRC_BYTES>().ok_or(BadToken::Cut)?;
         if bytes.len() != len || checksum::crc32c(&[rest]) != u32::from_le_bytes(*crc) {
             return Err(BadToken::Changed);
         }
+
         let body = rest.get(HEAD_BYTES..).unwrap_or_default();
         let Ok((
             Body {
@@ -158,6 +164,7 @@ impl JoinToken {
         else {
             return Err(BadToken::Changed);
         };
+
         if authority == [0; 32] {
             return Err(BadToken::NoAuthority);
         }
@@ -167,6 +174,7 @@ impl JoinToken {
         {
             return Err(BadToken::NoSeeds);
         }
+
         Ok(Self {
             seeds,
             authority,
@@ -179,7 +187,8 @@ impl JoinToken {
         secret_hash(&self.secret)
     }
 
-    /// Only a hint, because the cluster's clock decides.
+    /// Whether the token has expired by this clock. That is only a hint, because the cluster's
+    /// clock decides.
     pub fn seems_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.expires_ms
     }

@@ -9,15 +9,15 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 const VERSION: u8 = 1;
 /// These tags enter the checksum, so that one kind of message never decodes as another.
-const KNOCK: &[u8] = if cfg!(target_arch = "aarch64") {
-    KNOCKS[1].1
+const REQUEST_TAG: &[u8] = if cfg!(target_arch = "aarch64") {
+    REQUEST_TAGS[1].1
 } else {
-    KNOCKS[0].1
+    REQUEST_TAGS[0].1
 };
-const WELCOME: &[u8] = b"welcome";
-/// By architecture. An update is one file for all machines, so no release admits a machine of
-/// another.
-const KNOCKS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
+const RESPONSE_TAG: &[u8] = b"welcome";
+/// Each architecture has its own request tag. An update is one file for all machines, so no release
+/// admits a machine of another architecture.
+const REQUEST_TAGS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
@@ -63,29 +63,30 @@ pub enum JoinResponse {
 }
 
 impl JoinRequest {
-    /// The architecture of the machine that sent these bytes, unless it is ours.
+    /// Returns the architecture of the machine that sent this request, if it differs from this
+    /// node's.
     pub fn other_architecture(bytes: &[u8]) -> Option<&'static str> {
-        KNOCKS
+        REQUEST_TAGS
             .into_iter()
-            .find(|(_, tag)| *tag != KNOCK && codec::verify(tag, bytes).is_ok())
+            .find(|(_, tag)| *tag != REQUEST_TAG && codec::verify(tag, bytes).is_ok())
             .map(|(name, _)| name)
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, KNOCK, self)
+        codec::seal(VERSION, REQUEST_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, KNOCK, bytes)
+        codec::unseal(VERSION, REQUEST_TAG, bytes)
     }
 }
 
 impl JoinResponse {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, WELCOME, self)
+        codec::seal(VERSION, RESPONSE_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, WELCOME, bytes)
+        codec::unseal(VERSION, RESPONSE_TAG, bytes)
     }
 }

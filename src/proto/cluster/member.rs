@@ -4,8 +4,8 @@
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
-//! - The view derives from the protocol's state after each turn, never from its notifications.
-//! - A node that was paused accuses nobody.
+//! - The view derives from the protocol's state after each input, never from its notifications.
+//! - A node that was paused suspects no peer because of that pause.
 //!
 //! Source: Das 2002 (SWIM); Dadgar 2018 (Lifeguard) for the local health.
 
@@ -23,7 +23,7 @@ use rand_xoshiro::SplitMix64;
 use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
-use crate::cluster::member::view::{Link, PeerState, PeerStatuses, Status};
+use crate::cluster::member::view::{Link, PeerState, Status, ViewInputs};
 use crate::cluster::time::filter_report;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
@@ -39,31 +39,32 @@ mod tests;
 
 /// How often a node probes one peer. It probes the peers in turn.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
-/// The wait before indirect probes: far above a round trip between sites.
-const PROBE_ANSWER: Duration = Duration::from_millis(250);
+/// A direct probe has this long before indirect ones follow. It is far above a round trip between
+/// sites.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a suspect has to refute the suspicion. Each point of the observer's health score adds
 /// the same again.
 const SUSPICION: Duration = Duration::from_secs(3);
 /// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
-/// A turn of the loop that is later than this worsens the health score: two missed answers.
+/// A lag of the event loop of at least this length worsens the health score.
 const LAG_UNHEALTHY: Duration = Duration::from_millis(200);
-/// A turn that is later than this counts as a pause, and all timers are postponed by its length.
+/// A lag of at least this length counts as a pause, and all timers are postponed by it.
 const LAG_PAUSE: Duration = Duration::from_millis(500);
 /// The healthy time that removes one point from the score.
-const HEALTH_RECOVERS: Duration = Duration::from_secs(5);
+const HEALTH_RECOVERY: Duration = Duration::from_secs(5);
 /// The first and the longest wait between announcements to a silent node. They never stop.
-const KNOCK_FIRST: Duration = Duration::from_secs(1);
-const KNOCK_LONGEST: Duration = Duration::from_secs(8);
+const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// How often a leaving node repeats its goodbye, because the first may get lost.
 const GOODBYE_EVERY: Duration = Duration::from_millis(100);
-/// The longest time between two turns.
-const MEMBER_BEAT: Duration = Duration::from_secs(1);
+/// The longest interval between two calls of [`Membership::handle_timeout`].
+const TICK_EVERY: Duration = Duration::from_secs(1);
 
 /// Peers that are asked for an indirect probe.
-const INDIRECT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// How often one update is passed on: several times what the largest cluster needs.
-const PASSED_ON: NonZeroU8 = NonZeroU8::new(10).unwrap();
+const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_EVERY: Duration = Duration::from_millis(200);
@@ -71,7 +72,7 @@ const GOSSIP_EVERY: Duration = Duration::from_millis(200);
 /// a step. Both clocks are rounded to milliseconds.
 const CLOCK_ROUNDING_MS: u64 = 2;
 /// How often a peer is asked for its whole member list.
-const ASK_EVERY: Duration = Duration::from_secs(30);
+const MEMBER_LIST_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
@@ -90,26 +91,27 @@ pub struct Setup {
 
 /// The state of a member that `foca` does not track.
 struct Peer {
+    /// The peer's newest record, and when it arrived.
     record: Option<(Record, u64)>,
-    /// When its last direct message arrived.
-    heard_ms: Option<u64>,
+    /// When the peer's last direct message arrived.
+    last_message_ms: Option<u64>,
     /// The start number in that message.
     reported_start: Option<u64>,
     link: Link,
-    /// When to announce to it next, and the wait after that.
-    knock_ms: u64,
-    wait_ms: u64,
+    /// When the next announcement to the peer is due, and the backoff after that one.
+    next_announce_ms: u64,
+    announce_backoff_ms: u64,
     seen: PeerState,
 }
 
 /// Collects the packets and timers that `foca` emits.
 #[derive(Default)]
-struct Out {
+struct SwimOutput {
     packets: Vec<(NodeId, Vec<u8>)>,
     timers: Vec<(Duration, Timer<Id>)>,
 }
 
-impl Runtime<Id> for Out {
+impl Runtime<Id> for SwimOutput {
     fn notify(&mut self, _notification: Notification<'_, Id>) {
         // The view is derived from the state.
     }
@@ -128,7 +130,7 @@ type Swim = Foca<Id, PostcardCodec, SplitMix64, NoCustomBroadcast>;
 pub struct Membership {
     setup: Setup,
     swim: Swim,
-    out: Out,
+    output: SwimOutput,
     timers: Timers,
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
@@ -140,8 +142,8 @@ pub struct Membership {
     /// When the score next improves by a point.
     recovers_ms: u64,
     /// Probe periods to skip before the next probe.
-    skips: u8,
-    beat_ms: u64,
+    probes_to_skip: u8,
+    next_tick_ms: u64,
     /// While the node is leaving, when it repeats its goodbye.
     goodbye_ms: Option<u64>,
     /// The timer for gossip while there are no updates to pass on, and when it last fired. It would
@@ -150,7 +152,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// All times come from a steady clock.
+    /// Creates a detector without peers. Every `now_ms` must come from a steady clock.
     pub fn new(setup: Setup, now_ms: u64) -> Self {
         let Setup {
             node, start, seed, ..
@@ -168,7 +170,7 @@ impl Membership {
                 SplitMix64::seed_from_u64(seed),
                 PostcardCodec,
             ),
-            out: Out::default(),
+            output: SwimOutput::default(),
             timers: Timers::default(),
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
@@ -182,36 +184,39 @@ impl Membership {
             effects: VecDeque::new(),
             score: 0,
             recovers_ms: now_ms,
-            skips: 0,
-            beat_ms: now_ms.saturating_add(millis(MEMBER_BEAT)),
+            probes_to_skip: 0,
+            next_tick_ms: now_ms.saturating_add(millis(TICK_EVERY)),
             goodbye_ms: None,
             paused_gossip: None,
         }
     }
 
-    /// Adds a member. It gets announcements whenever it is silent.
+    /// Adds a member. This node announces itself to the member whenever that is silent.
     pub fn know(&mut self, node: NodeId, now_ms: u64) {
         if node == self.setup.node || self.peers.contains_key(&node) {
             return;
         }
-        let wait_ms = millis(KNOCK_FIRST);
+
+        let announce_backoff_ms = millis(ANNOUNCE_BACKOFF_MIN);
         // The first announcement comes soon, with jitter.
-        let knock_ms = now_ms.saturating_add(jitter(&mut self.rng, wait_ms / 2));
+        let next_announce_ms =
+            now_ms.saturating_add(jitter(&mut self.rng, announce_backoff_ms / 2));
         let seen = PeerState::unheard(now_ms);
         let link = Link::Unknown;
+
         self.peers.insert(
             node,
             Peer {
                 record: None,
-                heard_ms: None,
+                last_message_ms: None,
                 reported_start: None,
                 link,
-                knock_ms,
-                wait_ms,
+                next_announce_ms,
+                announce_backoff_ms,
                 seen,
             },
         );
-        self.look(now_ms);
+        self.update_view(now_ms);
     }
 
     /// Removes a member.
@@ -219,18 +224,19 @@ impl Membership {
         if self.peers.remove(&node).is_none() {
             return;
         }
+
         let id = self
             .swim
             .iter_membership_state()
             .find(|member| member.id().node == node)
             .map(|member| *member.id());
         if let Some(id) = id {
-            self.take_out(id, true);
+            self.remove_identity(id, true);
         }
-        self.end_turn(now_ms);
+        self.flush(now_ms);
     }
 
-    /// Takes a gossip message from an authenticated node. The error is only counted.
+    /// Handles a gossip message from an authenticated node. The caller only counts an error.
     pub fn handle_message(
         &mut self,
         from: NodeId,
@@ -243,85 +249,96 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&from) else {
             return Err(Ignored::Stranger);
         };
+
         let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
-        peer.heard_ms = Some(now_ms);
+        peer.last_message_ms = Some(now_ms);
         peer.reported_start = Some(record.start);
-        let newer =
+
+        // Messages can arrive out of order, so only a newer record replaces the known one.
+        let is_newer =
             |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
-        if peer.record.as_ref().is_none_or(newer) {
-            let went = record.goodbye.is_some().then_some(record.start);
+        if peer.record.as_ref().is_none_or(is_newer) {
+            let goodbye_start = record.goodbye.is_some().then_some(record.start);
             if let Some(expected_ms) = peer.seen.wall_ms(now_ms) {
                 record.news.wall_ms = filter_report(expected_ms, record.news.wall_ms);
             }
             peer.record = Some((record, now_ms));
-            if let Some(start) = went {
-                self.take_leave(from, start);
+            if let Some(start) = goodbye_start {
+                self.handle_goodbye(from, start);
             }
         }
-        let mut taken = Ok(());
-        // A node that has said goodbye must not rejoin the protocol. An unsupported one must see
-        // this node as down.
+
+        let mut result = Ok(());
+        // After its goodbye, this node must not rejoin the protocol. Packets of an unsupported peer
+        // are dropped, so that the peer sees this node as down.
         let is_unsupported = self.news_of(from).is_some_and(News::is_unsupported);
         if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
-            taken = self
+            result = self
                 .swim
-                .handle_data(packet, &mut self.out)
+                .handle_data(packet, &mut self.output)
                 .map_err(|_error| Ignored::Refused);
         }
-        self.end_turn(now_ms);
-        taken
+        self.flush(now_ms);
+        result
     }
 
-    /// A late call means that this node was not scheduled, so it updates its health score first.
+    /// Runs the timers that are due. A late call means that this node was not scheduled, so the
+    /// health score is updated first.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
         let late_ms = now_ms.saturating_sub(due_ms);
         self.health(late_ms, now_ms);
         if late_ms >= millis(LAG_PAUSE) {
-            // Answers that arrived meanwhile are still in the sockets. No peer is suspected before
-            // they are read.
-            self.timers.put_off(late_ms);
+            // Responses that arrived during the pause are still in the sockets. No peer may be
+            // suspected before they are read.
+            self.timers.postpone(late_ms);
         }
+
         while let Some(timer) = self.timers.pop(now_ms) {
             self.handle_timer(timer, now_ms);
         }
-        if now_ms >= self.beat_ms {
-            self.beat_ms = now_ms.saturating_add(millis(MEMBER_BEAT));
+
+        if now_ms >= self.next_tick_ms {
+            self.next_tick_ms = now_ms.saturating_add(millis(TICK_EVERY));
             if self.score > 0 && now_ms >= self.recovers_ms {
                 self.set_score(self.score - 1, now_ms);
             }
         }
-        self.clear_of_suspicion(now_ms);
-        self.knock(now_ms);
-        self.say_goodbye(now_ms);
-        self.end_turn(now_ms);
+
+        self.clear_overdue_suspicions(now_ms);
+        self.announce_to_silent_peers(now_ms);
+        self.send_goodbye_if_due(now_ms);
+        self.flush(now_ms);
     }
 
     fn handle_timer(&mut self, timer: Timer<Id>, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
         }
+
         if matches!(timer, Timer::ProbeRandomMember(_)) {
-            if self.skips > 0 {
-                // The next probe also judges the previous one, so bad health delays both.
-                self.skips -= 1;
+            if self.probes_to_skip > 0 {
+                // The next probe also evaluates the previous one, so bad health delays both.
+                self.probes_to_skip -= 1;
                 self.timers
                     .add(now_ms.saturating_add(millis(PROBE_EVERY)), timer);
                 return;
             }
-            self.skips = self.score;
+            self.probes_to_skip = self.score;
         }
+
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
             // `foca` starts another timer when it reconnects, and only `foca` knows which of the
             // two counts.
             if let Some((other, _)) = self.paused_gossip.replace((timer, now_ms)) {
-                let _counted_nowhere: Result<_, _> = self.swim.handle_timer(other, &mut self.out);
+                let _ignored: Result<_, _> = self.swim.handle_timer(other, &mut self.output);
             }
             return;
         }
+
         // `foca` retries by itself.
-        let _counted_nowhere: Result<_, _> = self.swim.handle_timer(timer, &mut self.out);
-        self.take_timers(now_ms);
+        let _ignored: Result<_, _> = self.swim.handle_timer(timer, &mut self.output);
+        self.schedule_timers(now_ms);
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
@@ -329,25 +346,29 @@ impl Membership {
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
-        let knock = self
-            .peers
-            .values()
-            .filter(|peer| !peer.seen.is_active())
-            .map(|peer| peer.knock_ms)
-            .min();
-        let knock = knock.filter(|_| self.record.goodbye.is_none());
+        // A leaving node sends no announcements.
+        let announce_ms = if self.record.goodbye.is_none() {
+            self.peers
+                .values()
+                .filter(|peer| !peer.seen.is_active())
+                .map(|peer| peer.next_announce_ms)
+                .min()
+        } else {
+            None
+        };
+
         [
             self.timers.next_ms(),
-            knock,
+            announce_ms,
             self.goodbye_ms,
-            Some(self.beat_ms),
+            Some(self.next_tick_ms),
         ]
         .into_iter()
         .flatten()
         .min()
     }
 
-    /// A node's last report on itself.
+    /// Returns a node's last report on itself.
     pub fn news_of(&self, node: NodeId) -> Option<&News> {
         self.peers
             .get(&node)?
@@ -377,7 +398,7 @@ impl Membership {
 
     /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes
     /// with later messages.
-    pub fn tell(&mut self, news: News, now_ms: u64) {
+    pub fn set_report(&mut self, news: News, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.record.news == news {
             return;
@@ -391,9 +412,9 @@ impl Membership {
         self.record.seq += 1;
 
         if is_urgent {
-            self.tell_all(now_ms);
+            self.broadcast_record(now_ms);
         }
-        self.end_turn(now_ms);
+        self.flush(now_ms);
     }
 
     /// Moves the reported wall clock to the present, because peers take it for the time of the
@@ -412,51 +433,55 @@ impl Membership {
         if self.record.goodbye.is_some() {
             return;
         }
+
         self.record.goodbye = Some(goodbye);
         self.record.seq += 1;
         self.goodbye_ms = Some(now_ms);
-        self.say_goodbye(now_ms);
-        self.end_turn(now_ms);
+        self.send_goodbye_if_due(now_ms);
+        self.flush(now_ms);
     }
 
     /// Repeats the goodbye to every peer. `foca`'s own way to leave gossips that the node is down,
-    /// and a peer that heard this before the goodbye would take the node for failed.
-    fn say_goodbye(&mut self, now_ms: u64) {
+    /// and a peer that received this before the goodbye would consider the node failed.
+    fn send_goodbye_if_due(&mut self, now_ms: u64) {
         if self.goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
-            self.tell_all(now_ms);
+            self.broadcast_record(now_ms);
         }
     }
 
-    /// Stops probing a node that said goodbye, without gossiping that it is down.
-    fn take_leave(&mut self, node: NodeId, start: u64) {
-        let life = |member: &&Member<Id>| member.id().node == node && member.id().start == start;
+    /// Stops probing a node that sent a goodbye, without gossiping that it is down.
+    fn handle_goodbye(&mut self, node: NodeId, start: u64) {
+        let is_same_run =
+            |member: &&Member<Id>| member.id().node == node && member.id().start == start;
+
         let id = self
             .swim
             .iter_members()
-            .find(life)
+            .find(is_same_run)
             .map(|member| *member.id());
         if let Some(id) = id {
-            let gone = std::iter::once(Member::down(id));
-            let _counted_nowhere: Result<_, _> = self.swim.apply_many(gone, false, &mut self.out);
+            let down = std::iter::once(Member::down(id));
+            let _ignored: Result<_, _> = self.swim.apply_many(down, false, &mut self.output);
         }
     }
 
-    /// Takes the lag of one turn of the loop. In bad health a node gives peers more time and probes
-    /// less often.
+    /// Records the lag of one iteration of the event loop. In bad health a node gives peers more
+    /// time and probes less often.
     pub fn health(&mut self, lag_ms: u64, now_ms: u64) {
         if lag_ms < millis(LAG_UNHEALTHY) {
             return;
         }
-        let was_good = self.score == 0;
+
+        let was_healthy = self.score == 0;
         let points = if lag_ms >= millis(LAG_PAUSE) { 2 } else { 1 };
         self.set_score(
             self.score.saturating_add(points).min(HEALTH_SCORE_MAX),
             now_ms,
         );
-        if was_good {
+        if was_healthy {
             // Only the first lag postpones the next probe, or it might never run.
-            self.skips = self.score;
+            self.probes_to_skip = self.score;
         }
     }
 
@@ -467,10 +492,10 @@ impl Membership {
 
     fn set_score(&mut self, score: u8, now_ms: u64) {
         self.score = score;
-        self.recovers_ms = now_ms.saturating_add(millis(HEALTH_RECOVERS));
-        self.skips = self.skips.min(score);
+        self.recovers_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY));
+        self.probes_to_skip = self.probes_to_skip.min(score);
         // This cannot fail, because the periods stay the same.
-        let _never: Result<(), _> = self.swim.set_config(config(score));
+        let _infallible: Result<(), _> = self.swim.set_config(config(score));
     }
 
     /// Records the state of the connection to a peer. A new connection triggers an announcement.
@@ -478,14 +503,16 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+
         if link == Link::Good && peer.link != Link::Good {
-            (peer.knock_ms, peer.wait_ms) = (now_ms, millis(KNOCK_FIRST));
+            (peer.next_announce_ms, peer.announce_backoff_ms) =
+                (now_ms, millis(ANNOUNCE_BACKOFF_MIN));
         }
         peer.link = link;
-        self.look(now_ms);
+        self.update_view(now_ms);
     }
 
-    /// Every other member, as this node sees it.
+    /// Returns this node's view of every other member.
     pub fn view(&self) -> impl Iterator<Item = (NodeId, &PeerState)> {
         self.peers.iter().map(|(node, peer)| (*node, &peer.seen))
     }
@@ -495,66 +522,77 @@ impl Membership {
     }
 
     /// Announces this node to the silent peers that are due.
-    fn knock(&mut self, now_ms: u64) {
+    fn announce_to_silent_peers(&mut self, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
         }
-        let mut doors = Vec::new();
+
+        let mut due_nodes = Vec::new();
+
         for (node, peer) in &mut self.peers {
-            if !peer.seen.is_active() && peer.knock_ms <= now_ms {
-                peer.knock_ms = now_ms.saturating_add(jitter(&mut self.rng, peer.wait_ms).max(1));
-                peer.wait_ms = (peer.wait_ms * 2).min(millis(KNOCK_LONGEST));
-                doors.push(*node);
+            if !peer.seen.is_active() && peer.next_announce_ms <= now_ms {
+                peer.next_announce_ms =
+                    now_ms.saturating_add(jitter(&mut self.rng, peer.announce_backoff_ms).max(1));
+                peer.announce_backoff_ms =
+                    (peer.announce_backoff_ms * 2).min(millis(ANNOUNCE_BACKOFF_MAX));
+                due_nodes.push(*node);
             }
         }
-        for node in doors {
-            let _counted_nowhere: Result<_, _> =
-                self.swim.announce(Id::unheard(node), &mut self.out);
+
+        for node in due_nodes {
+            let _ignored: Result<_, _> = self.swim.announce(Id::any_run(node), &mut self.output);
         }
     }
 
     /// Clears suspicions that never ended. `foca` drops a suspicion's timer when it renews its own
-    /// identity, and a suspect can refute only what it has heard of. An overdue suspect that was
-    /// heard after the deadline is alive. A silent one is probed in its turn and suspected again.
-    fn clear_of_suspicion(&mut self, now_ms: u64) {
-        let patience_ms = millis(SUSPICION * (1 + u32::from(self.score)));
-        let cleared = |peer: &Peer| {
-            let verdict_ms = peer.seen.since_ms.saturating_add(patience_ms);
+    /// identity, and a suspect can refute only a suspicion that has reached it. An overdue suspect
+    /// whose last message arrived after the deadline is alive. A silent one is probed again later,
+    /// and suspected anew.
+    fn clear_overdue_suspicions(&mut self, now_ms: u64) {
+        let suspicion_timeout_ms = millis(SUSPICION * (1 + u32::from(self.score)));
+        let is_alive = |peer: &Peer| {
+            let deadline_ms = peer.seen.since_ms.saturating_add(suspicion_timeout_ms);
             peer.seen.status == Status::Suspect
-                && now_ms >= verdict_ms.saturating_add(millis(SUSPICION))
-                && peer.heard_ms.is_some_and(|heard_ms| heard_ms > verdict_ms)
+                && now_ms >= deadline_ms.saturating_add(millis(SUSPICION))
+                && peer
+                    .last_message_ms
+                    .is_some_and(|last_message_ms| last_message_ms > deadline_ms)
         };
+
         let suspects = self
             .swim
             .iter_membership_state()
             .filter(|member| member.state() == State::Suspect);
         let suspects =
-            suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(cleared));
+            suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(is_alive));
         let cleared: Vec<(Id, u16)> = suspects
             .map(|member| (*member.id(), member.incarnation()))
             .collect();
+
         for (id, incarnation) in cleared {
-            self.take_out(id, false);
-            let there = std::iter::once(Member::new(id, incarnation, State::Alive));
-            let _counted_nowhere: Result<_, _> = self.swim.apply_many(there, false, &mut self.out);
+            self.remove_identity(id, false);
+            let alive = std::iter::once(Member::new(id, incarnation, State::Alive));
+            let _ignored: Result<_, _> = self.swim.apply_many(alive, false, &mut self.output);
         }
     }
 
     /// Removes an identity from `foca` completely.
-    fn take_out(&mut self, id: Id, tells_others: bool) {
-        let gone = std::iter::once(Member::down(id));
-        let _counted_nowhere: Result<_, _> =
-            self.swim.apply_many(gone, tells_others, &mut self.out);
-        let _counted_nowhere: Result<_, _> =
-            self.swim.handle_timer(Timer::RemoveDown(id), &mut self.out);
+    fn remove_identity(&mut self, id: Id, should_broadcast: bool) {
+        let down = std::iter::once(Member::down(id));
+        let _ignored: Result<_, _> = self
+            .swim
+            .apply_many(down, should_broadcast, &mut self.output);
+        let _ignored: Result<_, _> = self
+            .swim
+            .handle_timer(Timer::RemoveDown(id), &mut self.output);
     }
 
     /// Sends this node's report to every member.
-    fn tell_all(&mut self, now_ms: u64) {
-        let everyone: Vec<NodeId> = self.peers.keys().copied().collect();
-        everyone
-            .into_iter()
-            .for_each(|to| self.send(to, &[], now_ms));
+    fn broadcast_record(&mut self, now_ms: u64) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        for to in peers {
+            self.send(to, &[], now_ms);
+        }
     }
 
     fn send(&mut self, to: NodeId, packet: &[u8], now_ms: u64) {
@@ -571,16 +609,16 @@ impl Membership {
         self.effects.push_back(Effect::Send { to, bytes });
     }
 
-    fn take_timers(&mut self, now_ms: u64) {
-        for (after, timer) in std::mem::take(&mut self.out.timers) {
+    fn schedule_timers(&mut self, now_ms: u64) {
+        for (after, timer) in std::mem::take(&mut self.output.timers) {
             self.timers.add(now_ms.saturating_add(millis(after)), timer);
         }
     }
 
-    fn end_turn(&mut self, now_ms: u64) {
-        if let Some((timer, fired_ms)) = self
-            .paused_gossip
-            .take_if(|_| self.swim.updates_backlog() > 0)
+    fn flush(&mut self, now_ms: u64) {
+        // Gossip resumes in its original rhythm once there are updates to pass on.
+        if self.swim.updates_backlog() > 0
+            && let Some((timer, fired_ms)) = self.paused_gossip.take()
         {
             let period_ms = millis(GOSSIP_EVERY);
             self.timers.add(
@@ -588,46 +626,49 @@ impl Membership {
                 timer,
             );
         }
-        self.take_timers(now_ms);
-        for (to, packet) in std::mem::take(&mut self.out.packets) {
+        self.schedule_timers(now_ms);
+        for (to, packet) in std::mem::take(&mut self.output.packets) {
             self.send(to, &packet, now_ms);
         }
-        self.look(now_ms);
+        self.update_view(now_ms);
     }
 
-    /// Derives the view.
-    fn look(&mut self, now_ms: u64) {
+    /// Derives the view of each peer from the state of `foca` and the peer's last record.
+    fn update_view(&mut self, now_ms: u64) {
         let states: BTreeMap<NodeId, (Id, State)> = self
             .swim
             .iter_membership_state()
             .map(|member| (member.id().node, (*member.id(), member.state())))
             .collect();
+
         for (node, peer) in &mut self.peers {
-            let heard = states.get(node).copied();
+            let swim_state = states.get(node).copied();
             let record = peer
                 .record
                 .as_ref()
-                .map(|(record, said_ms)| (record, *said_ms));
+                .map(|(record, reported_ms)| (record, *reported_ms));
             let was_active = peer.seen.is_active();
-            peer.seen = PeerStatuses {
-                heard,
+            peer.seen = ViewInputs {
+                swim_state,
                 record,
                 link: peer.link,
                 now_ms,
             }
             .after(&peer.seen);
+
             if was_active && !peer.seen.is_active() {
-                peer.wait_ms = millis(KNOCK_FIRST);
-                peer.knock_ms = now_ms.saturating_add(jitter(&mut self.rng, peer.wait_ms));
+                peer.announce_backoff_ms = millis(ANNOUNCE_BACKOFF_MIN);
+                peer.next_announce_ms =
+                    now_ms.saturating_add(jitter(&mut self.rng, peer.announce_backoff_ms));
             }
         }
     }
 }
 
-/// The settings for this health score. The periods are fixed, because `foca` rejects changing them
-/// while it runs.
+/// Returns the settings of `foca` for a health score. The periods are fixed, because `foca` rejects
+/// changing them while it runs.
 fn config(score: u8) -> Config {
-    let each = |every, members| {
+    let periodic = |every, members| {
         Some(PeriodicParams {
             frequency: every,
             num_members: members,
@@ -635,19 +676,19 @@ fn config(score: u8) -> Config {
     };
     Config {
         probe_period: PROBE_EVERY,
-        probe_rtt: PROBE_ANSWER,
-        num_indirect_probes: INDIRECT,
-        max_transmissions: PASSED_ON,
+        probe_rtt: PROBE_TIMEOUT,
+        num_indirect_probes: INDIRECT_PROBES,
+        max_transmissions: TRANSMISSIONS_MAX,
         suspect_to_down_after: SUSPICION * (1 + u32::from(score)),
         // One entry for each node is kept forever, so that a peer's gossip cannot revive an old
         // run.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
-        periodic_announce: each(ASK_EVERY, NonZeroUsize::MIN),
-        // `Membership::knock` does this instead, because it also works when `foca` knows no
+        periodic_announce: periodic(MEMBER_LIST_EVERY, NonZeroUsize::MIN),
+        // `announce_to_silent_peers` does this instead, because it also works when `foca` knows no
         // members.
         periodic_announce_to_down_members: None,
-        periodic_gossip: each(GOSSIP_EVERY, INDIRECT),
+        periodic_gossip: periodic(GOSSIP_EVERY, INDIRECT_PROBES),
     }
 }

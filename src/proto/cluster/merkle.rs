@@ -54,7 +54,7 @@ pub fn leaf_of(key: &[u8]) -> u8 {
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
-/// What one key adds to its leaf and to the root.
+/// Returns the amount that one key adds to its leaf and to the root.
 pub fn entry(key: &[u8], fingerprint: u64) -> u64 {
     xxh3::xxh3_64_with_seed(key, fingerprint)
 }
@@ -66,7 +66,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// `None` if the number of leaves is wrong.
+    /// Builds a tree. Returns `None` if the number of leaves is wrong.
     pub fn of(leaves: &[u64]) -> Option<Self> {
         Some(Self(Box::new(leaves.try_into().ok()?)))
     }
@@ -117,7 +117,8 @@ impl TryFrom<Vec<u64>> for Tree {
 }
 
 impl Difference {
-    /// A bucket that one side does not list is empty there.
+    /// Compares two owners' trees. A bucket that one owner does not list counts as empty on that
+    /// owner.
     pub fn between(mine: &[BucketTree], theirs: &[BucketTree]) -> Self {
         let empty = BucketTree {
             bucket: BucketId(0),

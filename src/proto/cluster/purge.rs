@@ -35,25 +35,25 @@ use ringfort_base::time;
 pub mod sweep;
 
 /// The timeout of each step.
-pub const ANSWER_MS: u64 = 2_000;
+pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
 /// How often owners are asked to remove. One that misses all requests keeps its tombstones and
 /// passes them back to the others.
-pub const TELLS_MAX: u32 = 5;
+pub const REMOVAL_ATTEMPTS_MAX: u32 = 5;
 /// How long a value must be expired to count as a tombstone, so that clocks that differ by less
 /// agree.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 
-/// When an object may become ready for a purge. [`may_go`] decides.
+/// When an object may become ready for a purge. [`may_purge`] decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// It has no value, so it is due at once, even if a wrong clock wrote it.
+    /// The object has no value, so it is due at once, even if a wrong clock wrote it.
     Deleted { written_ms: u64 },
     /// All its values count as deleted from this wall time.
     Expires { at_ms: u64 },
 }
 
 impl Due {
-    /// `None` if the object stays until it is written again.
+    /// Returns `None` if the object stays until it is written again.
     pub fn of(object: &Object) -> Option<Self> {
         if outbox::keeps(object) {
             return None;
@@ -126,18 +126,19 @@ impl Floor {
         self.enforced = self.current;
     }
 
-    /// Whether a copy that was read at floor `read_at` may hold a purged value. Holding the key is
-    /// no protection: an object written after the purge does not know the deletion. Before the
-    /// removal it is, and then we accept the copy. A refused sender would adopt the floor and could
-    /// no longer agree, so one busy key would stop every purge of its partition.
+    /// Whether a copy that was read at floor `read_at` may hold a purged value. After a removal,
+    /// holding the key is no protection, because an object written after the purge does not know
+    /// the deletion. Before the removal it is, so the copy is accepted. A refused sender would
+    /// adopt the floor and could no longer agree, so one busy key would stop every purge of its
+    /// partition.
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
-        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on())
-            && read_at
-                < if holds_key {
-                    self.enforced
-                } else {
-                    self.current
-                }
+        let floor = if holds_key {
+            self.enforced
+        } else {
+            self.current
+        };
+
+        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on()) && read_at < floor
     }
 }
 
@@ -154,9 +155,9 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
 
 /// Whether an object may be purged: it has no live value, no outbox and no operation that must
 /// still be remembered.
-pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
+pub fn may_purge(object: &Object, memory: Memory, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
-    !memory.just_begun
+    !memory.has_just_started
         && !outbox::keeps(object)
         && object.siblings.iter().all(is_dead)
         && !object.ops.iter().any(|op| memory.holds(op))
@@ -174,7 +175,7 @@ pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
     /// Ask this member which of these tombstones may be purged: [`Purge::agreed`].
-    Ask {
+    RequestAgreement {
         to: NodeId,
         floor: u64,
         tombstones: Vec<(P, u64)>,
@@ -185,7 +186,7 @@ pub enum Effect<P> {
     /// Remove these locally if they are unchanged.
     Remove { tombstones: Vec<(P, u64)> },
     /// Have another owner remove these if they are unchanged: [`Purge::removed`].
-    Tell {
+    RequestRemoval {
         to: NodeId,
         /// The floor that it has agreed to.
         floor: u64,
@@ -194,17 +195,17 @@ pub enum Effect<P> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Asking,
+enum PurgePhase {
+    Checking,
     Raising,
-    Telling,
+    Removing,
     End,
 }
 
 /// One purge of some tombstones of a partition, on the owner that coordinates it.
 #[derive(Debug)]
 pub struct Purge<P> {
-    step: Step,
+    phase: PurgePhase,
     floor: u64,
     tombstones: Vec<(P, u64)>,
     /// For each tombstone, whether all responses so far agree.
@@ -212,14 +213,15 @@ pub struct Purge<P> {
     /// All other nodes that may hold data of the partition: every member that has not been removed.
     others: BTreeSet<NodeId>,
     /// Those of `others` that have not responded in this step.
-    waits: BTreeSet<NodeId>,
-    until_ms: u64,
-    tells: u32,
-    todo: VecDeque<Effect<P>>,
+    pending: BTreeSet<NodeId>,
+    deadline_ms: u64,
+    removal_attempts: u32,
+    effects: VecDeque<Effect<P>>,
 }
 
 impl<P: Clone> Purge<P> {
-    /// This node must hold the tombstones durably, and `floor` must be above its own.
+    /// Starts a purge. This node must hold the tombstones durably, and `floor` must be above its
+    /// own.
     #[must_use]
     pub fn begin(
         others: BTreeSet<NodeId>,
@@ -227,65 +229,68 @@ impl<P: Clone> Purge<P> {
         tombstones: Vec<(P, u64)>,
         now_ms: u64,
     ) -> Self {
-        let todo = others
+        let effects = others
             .iter()
-            .map(|to| Effect::Ask {
+            .map(|to| Effect::RequestAgreement {
                 to: *to,
                 floor,
                 tombstones: tombstones.clone(),
             })
             .collect();
-        let waits = others.clone();
+        let pending = others.clone();
         let agreed = vec![true; tombstones.len()];
-        let step = Step::Asking;
-        let until_ms = now_ms + ANSWER_MS;
+        let phase = PurgePhase::Checking;
+        let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+
         let mut purge = Self {
-            step,
+            phase,
             floor,
             tombstones,
             agreed,
             others,
-            waits,
-            until_ms,
-            tells: 0,
-            todo,
+            pending,
+            deadline_ms,
+            removal_attempts: 0,
+            effects,
         };
         purge.decide(now_ms);
         purge
     }
 
-    /// The local floor was lower and has been raised durably.
+    /// Records that the local floor was lower and has been raised durably.
     pub fn raised(&mut self, now_ms: u64) {
-        if self.step == Step::Raising {
-            self.step = Step::Telling;
-            self.todo.push_back(Effect::Remove {
+        if self.phase == PurgePhase::Raising {
+            self.phase = PurgePhase::Removing;
+            self.effects.push_back(Effect::Remove {
                 tombstones: self.tombstones.clone(),
             });
-            self.waits.clone_from(&self.others);
-            self.tell(now_ms);
+
+            self.pending.clone_from(&self.others);
+            self.request_removal(now_ms);
         }
     }
 
-    /// A member has raised its floor durably, and reports for each tombstone whether it may be
-    /// purged.
+    /// Handles the response of a member that has raised its floor durably. `agreed` holds for each
+    /// tombstone whether it may be purged.
     pub fn agreed(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
-        if self.step != Step::Asking || !self.waits.contains(&from) {
+        if self.phase != PurgePhase::Checking || !self.pending.contains(&from) {
             return;
         }
         if agreed.len() != self.tombstones.len() {
             return self.refused();
         }
-        self.waits.remove(&from);
-        self.agreed
-            .iter_mut()
-            .zip(agreed)
-            .for_each(|(all, agrees)| *all &= agrees);
+
+        self.pending.remove(&from);
+        for (all_agree, agrees) in self.agreed.iter_mut().zip(agreed) {
+            *all_agree &= agrees;
+        }
         self.decide(now_ms);
     }
 
-    /// A member refuses or cannot answer, so nothing is removed.
+    /// Ends the purge without a removal, because a member refuses or cannot respond. It has no
+    /// effect once the removal has begun.
     pub fn refused(&mut self) {
-        if self.step != Step::Telling && !Mutant::CollectATombstoneEarly.is_on() {
+        if self.phase != PurgePhase::Removing && !Mutant::CollectATombstoneEarly.is_on() {
             self.end();
         }
     }
@@ -294,68 +299,73 @@ impl<P: Clone> Purge<P> {
     /// its floor or left the epoch would refuse again, and the retries would delay the partition's
     /// next purge.
     pub fn refused_by(&mut self, from: NodeId) {
-        match self.step {
-            Step::Telling => self.removed(from),
-            Step::Asking | Step::Raising | Step::End => self.refused(),
+        match self.phase {
+            PurgePhase::Removing => self.removed(from),
+            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::End => self.refused(),
         }
     }
 
     fn decide(&mut self, now_ms: u64) {
         let is_early =
-            Mutant::CollectATombstoneEarly.is_on() && self.waits.len() < self.others.len();
+            Mutant::CollectATombstoneEarly.is_on() && self.pending.len() < self.others.len();
         if self.keeps_all() {
             self.end();
-        } else if self.waits.is_empty() || is_early {
+        } else if self.pending.is_empty() || is_early {
             let mut agreed = self.agreed.iter();
             self.tombstones.retain(|_| agreed.next() == Some(&true));
-            (self.step, self.until_ms) = (Step::Raising, now_ms + ANSWER_MS);
-            self.todo.push_back(Effect::Raise { floor: self.floor });
+            (self.phase, self.deadline_ms) = (PurgePhase::Raising, now_ms + RESPONSE_TIMEOUT_MS);
+            self.effects.push_back(Effect::Raise { floor: self.floor });
         }
     }
 
-    fn tell(&mut self, now_ms: u64) {
-        self.tells += 1;
-        self.until_ms = now_ms + ANSWER_MS;
-        let tell = |to: &NodeId| Effect::Tell {
+    fn request_removal(&mut self, now_ms: u64) {
+        self.removal_attempts += 1;
+        self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+        let request = |to: &NodeId| Effect::RequestRemoval {
             to: *to,
             floor: self.floor,
             tombstones: self.tombstones.clone(),
         };
-        let tells: Vec<_> = self.waits.iter().map(tell).collect();
-        self.todo.extend(tells);
-        if self.waits.is_empty() {
-            self.step = Step::End;
+        let requests: Vec<_> = self.pending.iter().map(request).collect();
+        self.effects.extend(requests);
+
+        if self.pending.is_empty() {
+            self.phase = PurgePhase::End;
         }
     }
 
-    /// Another owner has removed the tombstones.
+    /// Records that another owner has removed the tombstones.
     pub fn removed(&mut self, from: NodeId) {
-        if self.step == Step::Telling {
-            self.waits.remove(&from);
-            if self.waits.is_empty() {
-                self.step = Step::End;
+        if self.phase == PurgePhase::Removing {
+            self.pending.remove(&from);
+            if self.pending.is_empty() {
+                self.phase = PurgePhase::End;
             }
         }
     }
 
     fn end(&mut self) {
-        self.step = Step::End;
-        self.todo.clear();
+        self.phase = PurgePhase::End;
+        self.effects.clear();
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
-        self.todo.pop_front()
+        self.effects.pop_front()
     }
 
     pub fn poll_timeout(&self) -> u64 {
-        self.until_ms
+        self.deadline_ms
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        match self.step {
-            _ if now_ms < self.until_ms => {}
-            Step::Telling if self.tells < TELLS_MAX => self.tell(now_ms),
-            Step::Asking | Step::Raising | Step::Telling | Step::End => self.end(),
+        match self.phase {
+            _ if now_ms < self.deadline_ms => {}
+            PurgePhase::Removing if self.removal_attempts < REMOVAL_ATTEMPTS_MAX => {
+                self.request_removal(now_ms)
+            }
+            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::Removing | PurgePhase::End => {
+                self.end()
+            }
         }
     }
 
@@ -365,7 +375,7 @@ impl<P: Clone> Purge<P> {
     }
 
     pub fn has_ended(&self) -> bool {
-        self.step == Step::End && self.todo.is_empty()
+        self.phase == PurgePhase::End && self.effects.is_empty()
     }
 }
 
@@ -374,7 +384,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{
-        ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go, may_have_a_proposer,
+        Due, EXPIRED_MARGIN_MS, Effect, Purge, REMOVAL_ATTEMPTS_MAX, RESPONSE_TIMEOUT_MS,
+        may_have_a_proposer, may_purge,
     };
     use crate::cluster::clock::Time;
     use crate::kv::causal::{Actor, Dot};
@@ -391,7 +402,7 @@ mod tests {
         for to in [B, C] {
             assert_eq!(
                 purge.poll_effect(),
-                Some(Effect::Ask {
+                Some(Effect::RequestAgreement {
                     to,
                     floor: 5,
                     tombstones: vec![(1, 10), (2, 20)]
@@ -432,7 +443,7 @@ mod tests {
         for to in [B, C] {
             assert_eq!(
                 purge.poll_effect(),
-                Some(Effect::Tell {
+                Some(Effect::RequestRemoval {
                     to,
                     floor: 5,
                     tombstones: vec![(1, 10)]
@@ -440,10 +451,10 @@ mod tests {
             );
         }
         purge.removed(B);
-        purge.handle_timeout(2 + ANSWER_MS);
+        purge.handle_timeout(2 + RESPONSE_TIMEOUT_MS);
         assert_eq!(
             purge.poll_effect(),
-            Some(Effect::Tell {
+            Some(Effect::RequestRemoval {
                 to: C,
                 floor: 5,
                 tombstones: vec![(1, 10)]
@@ -470,9 +481,9 @@ mod tests {
         );
         let mut purge = begin();
         purge.agreed(B, &[true, true], 1);
-        purge.handle_timeout(ANSWER_MS);
+        purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         assert!(purge.has_ended() && purge.poll_effect().is_none());
-        purge.agreed(C, &[true, true], ANSWER_MS);
+        purge.agreed(C, &[true, true], RESPONSE_TIMEOUT_MS);
         assert_eq!(purge.poll_effect(), None, "too late");
         let mut purge = begin();
         purge.agreed(B, &[true, false], 1);
@@ -492,8 +503,11 @@ mod tests {
         while purge.poll_effect().is_some() {}
 
         purge.refused_by(B);
-        purge.handle_timeout(ANSWER_MS);
-        std::assert_matches!(purge.poll_effect(), Some(Effect::Tell { to: C, .. }));
+        purge.handle_timeout(RESPONSE_TIMEOUT_MS);
+        std::assert_matches!(
+            purge.poll_effect(),
+            Some(Effect::RequestRemoval { to: C, .. })
+        );
         purge.removed(C);
         assert!(purge.has_ended());
     }
@@ -505,9 +519,9 @@ mod tests {
         purge.agreed(C, &[true, true], 0);
         purge.raised(0);
         let mut now_ms = 0;
-        for _ in 0..TELLS_MAX {
+        for _ in 0..REMOVAL_ATTEMPTS_MAX {
             assert!(!purge.has_ended());
-            now_ms += ANSWER_MS;
+            now_ms += RESPONSE_TIMEOUT_MS;
             purge.handle_timeout(now_ms);
         }
         while purge.poll_effect().is_some() {}
@@ -558,12 +572,12 @@ mod tests {
         };
         let memory = Memory {
             now_ms: 100,
-            just_begun: false,
+            has_just_started: false,
         };
         let wall = 10 * EXPIRED_MARGIN_MS;
         let time = Time::right(wall);
         let check = |object: &Object, expected| {
-            assert_eq!((may_go(object, memory, time), Due::of(object)), expected);
+            assert_eq!((may_purge(object, memory, time), Due::of(object)), expected);
         };
         check(
             &object(vec![sibling(Content::Tombstone, None)], vec![]),
@@ -605,11 +619,11 @@ mod tests {
             (false, None),
         );
         let begun = Memory {
-            just_begun: true,
+            has_just_started: true,
             ..memory
         };
         assert!(
-            !may_go(&object(vec![], vec![]), begun, time),
+            !may_purge(&object(vec![], vec![]), begun, time),
             "it may have promised something in its last life"
         );
     }

@@ -16,18 +16,19 @@ pub struct Candidate {
     pub load: u8,
 }
 
-/// `device` is the device's address, and `zone` is the zone nearest to it.
+/// Sorts the candidates, the best first. `device` is the device's address, and `zone` is the zone
+/// nearest to it.
 pub fn order(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
     candidates.sort_by_cached_key(|candidate| {
         let Candidate {
             node,
-            zone: stands,
+            zone: candidate_zone,
             load,
             ..
         } = candidate;
         // Similar loads count as equal, so that a briefly idle node does not attract all devices.
-        let draw = checksum::sha256_u64(&[device, &node.0.to_le_bytes()]);
-        (stands != zone, load / LOAD_STEP, draw, *node)
+        let tie_breaker = checksum::sha256_u64(&[device, &node.0.to_le_bytes()]);
+        (candidate_zone != zone, load / LOAD_STEP, tie_breaker, *node)
     });
 }
 

@@ -35,7 +35,7 @@ impl Footprint {
         }
     }
 
-    /// For a stored object whose checksum is verified.
+    /// Computes the footprint of a stored object whose checksum is verified.
     pub fn of_verified(sealed: &[u8]) -> Result<Self, DecodeError> {
         let (outline, value_bytes) = verified::outline(sealed)?;
         Ok(Self {
@@ -49,9 +49,9 @@ impl Footprint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Totals {
     pub root: u64,
-    /// Includes tombstones.
+    /// The number of keys, including tombstones.
     pub keys: u64,
-    /// Of keys and values.
+    /// The bytes of keys and values.
     pub bytes: u64,
     /// An expired value counts until it is purged.
     pub size: BucketSize,
@@ -66,7 +66,7 @@ struct Bucket {
     tree: Option<Tree>,
 }
 
-/// Sorted by bucket. A bucket without keys has no entry.
+/// The summary of one partition, sorted by bucket. A bucket without keys has no entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary(Vec<Bucket>);
 
@@ -79,24 +79,24 @@ impl Summary {
         old: Option<Footprint>,
         new: Option<Footprint>,
     ) {
-        let at = self.position(bucket).unwrap_or_else(|at| {
+        let index = self.position(bucket).unwrap_or_else(|index| {
             self.make_room_for_tree();
             self.0.insert(
-                at,
+                index,
                 Bucket {
                     id: bucket,
                     totals: Totals::default(),
                     tree: Some(Tree::default()),
                 },
             );
-            at
+            index
         });
-        let Some(Bucket { totals, tree, .. }) = self.0.get_mut(at) else {
+        let Some(Bucket { totals, tree, .. }) = self.0.get_mut(index) else {
             return;
         };
 
         let entry = |footprint: Option<Footprint>| {
-            footprint.map_or(0, |it| merkle::entry(key, it.fingerprint))
+            footprint.map_or(0, |footprint| merkle::entry(key, footprint.fingerprint))
         };
         let delta = entry(new).wrapping_sub(entry(old));
         totals.root = totals.root.wrapping_add(delta);
@@ -108,54 +108,56 @@ impl Summary {
             *total = (*total + new.map_or(0, part)).saturating_sub(old.map_or(0, part));
         };
         count(&mut totals.keys, &|_| 1);
-        count(&mut totals.bytes, &|it| key.len() as u64 + it.value_bytes);
-        count(&mut totals.size.keys, &|it| it.has_value.into());
-        count(&mut totals.size.bytes, &|it| it.value_bytes);
-        count(&mut totals.outboxes, &|it| it.has_outbox.into());
+        count(&mut totals.bytes, &|object| {
+            key.len() as u64 + object.value_bytes
+        });
+        count(&mut totals.size.keys, &|object| object.has_value.into());
+        count(&mut totals.size.bytes, &|object| object.value_bytes);
+        count(&mut totals.outboxes, &|object| object.has_outbox.into());
 
         if totals.keys == 0 {
-            self.0.remove(at);
+            self.0.remove(index);
         }
     }
 
     fn position(&self, bucket: BucketId) -> Result<usize, usize> {
-        self.0.binary_search_by_key(&bucket, |it| it.id)
+        self.0.binary_search_by_key(&bucket, |entry| entry.id)
     }
 
     /// The smallest bucket gives up its leaves, because it is the cheapest to search. If it grows,
     /// the scrub restores them.
     fn make_room_for_tree(&mut self) {
-        if self.0.iter().filter(|it| it.tree.is_some()).count() >= TREES_MAX
+        if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self
                 .0
                 .iter_mut()
-                .filter(|it| it.tree.is_some())
-                .min_by_key(|it| it.totals.bytes)
+                .filter(|entry| entry.tree.is_some())
+                .min_by_key(|entry| entry.totals.bytes)
         {
             smallest.tree = None;
         }
     }
 
     pub fn retain(&mut self, keep: impl Fn(BucketId) -> bool) {
-        self.0.retain(|it| keep(it.id));
+        self.0.retain(|entry| keep(entry.id));
     }
 
     pub fn bucket(&self, bucket: BucketId) -> Totals {
         self.position(bucket)
             .ok()
-            .and_then(|at| self.0.get(at))
-            .map(|it| it.totals)
+            .and_then(|index| self.0.get(index))
+            .map(|entry| entry.totals)
             .unwrap_or_default()
     }
 
     pub fn buckets(&self) -> impl Iterator<Item = (BucketId, Totals)> {
-        self.0.iter().map(|it| (it.id, it.totals))
+        self.0.iter().map(|entry| (entry.id, entry.totals))
     }
 
     /// The sum of the selected buckets.
     pub fn totals(&self, selected: impl Fn(BucketId) -> bool) -> Totals {
         let mut all = Totals::default();
-        for Bucket { totals, .. } in self.0.iter().filter(|it| selected(it.id)) {
+        for Bucket { totals, .. } in self.0.iter().filter(|entry| selected(entry.id)) {
             all.root = all.root.wrapping_add(totals.root);
             all.keys += totals.keys;
             all.bytes += totals.bytes;
@@ -166,12 +168,12 @@ impl Summary {
     }
 
     pub fn trees(&self, selected: impl Fn(BucketId) -> bool) -> Vec<BucketTree> {
-        let buckets = self.0.iter().filter(|it| selected(it.id));
+        let buckets = self.0.iter().filter(|entry| selected(entry.id));
         buckets
-            .map(|it| BucketTree {
-                bucket: it.id,
-                root: it.totals.root,
-                leaves: it.tree.clone(),
+            .map(|entry| BucketTree {
+                bucket: entry.id,
+                root: entry.totals.root,
+                leaves: entry.tree.clone(),
             })
             .collect()
     }

@@ -21,8 +21,8 @@ const STAMP_TOLERANCE_MS: u64 = 2;
 /// How far one report may turn a peer's clock back, if a delay can explain the difference.
 const REPORT_STEP_BACK_MS: u64 = 10;
 
-/// A peer's clock after a new report. A delay only ever makes a report too low, so the higher
-/// estimate is the better one.
+/// Estimates a peer's clock after a new report. A delay only ever makes a report too low, so the
+/// higher estimate is the better one.
 pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
     if expected_ms.saturating_sub(reported_ms) > REPORT_LAG_MS {
         return reported_ms;
@@ -32,9 +32,9 @@ pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClusterTime {
-    /// In a dispute, the earliest clock.
+    /// The agreed time, or the earliest clock in a dispute.
     pub now_ms: u64,
-    /// How much later it may be. 0 unless the time is disputed.
+    /// How much later than `now_ms` the time may be. It is 0 unless the time is disputed.
     pub doubt_ms: u64,
 }
 
@@ -46,8 +46,8 @@ impl ClusterTime {
         }
     }
 
-    /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a
-    /// wrong one.
+    /// Derives the time from `known_ms`, the clocks of some of the `voters`. Returns `None` if they
+    /// are too few to reveal a wrong one.
     pub fn of(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> Option<Self> {
         Self::preferring_own(own_ms, known_ms, voters, REPORT_LAG_MS)
     }
@@ -75,6 +75,7 @@ impl ClusterTime {
         if known_ms.len() < voters.min(2) {
             return None;
         }
+
         known_ms.sort_unstable();
         let spread_ms = |clocks: &[u64]| {
             clocks
@@ -90,6 +91,7 @@ impl ClusterTime {
         } else {
             millis(CLOCK_SKEW_MAX)
         };
+
         if known_ms
             .windows(known_ms.len() / 2 + 1)
             .all(|majority| spread_ms(majority) > tolerance_ms)
@@ -101,11 +103,11 @@ impl ClusterTime {
         }
 
         let median_ms = *known_ms.get((known_ms.len() - 1) / 2)?;
-        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= within_ms {
-            own_ms
+        if own_ms.abs_diff(median_ms) <= within_ms {
+            Some(Self::agreed(own_ms))
         } else {
-            median_ms
-        }))
+            Some(Self::agreed(median_ms))
+        }
     }
 
     pub fn latest_ms(self) -> u64 {

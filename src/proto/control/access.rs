@@ -8,14 +8,14 @@ use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
-/// See `BUCKETS_MAX`.
+/// Bounds the control state, which every node holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// Removed tokens whose names are kept: under 100 KiB, and a refused request searches them one by
-/// one.
+/// How many removed tokens keep their names. That takes under 100 KiB, and a refused request
+/// searches them one by one.
 const REMOVED_TOKENS_MAX: usize = 1000;
-/// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
+/// The sessions of one user, enough for all browsers of a person. A further one ends the oldest.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The same for a user of only the app's pages. The terminals of a depot often share one login.
+/// The limit for a user of only the app's pages, where many terminals often share one login.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
 /// The size of one user's groups. It keeps those of all users at 4 MiB.
 const GROUPS_BYTES_MAX: usize = 4096;
@@ -27,7 +27,7 @@ impl User {
 }
 
 impl State {
-    /// The last admin, where this command would remove or demote it.
+    /// Returns the name of the last admin if this command would remove or demote that admin.
     pub(super) fn last_admin_lost_by<'c>(&self, command: &'c Command) -> Option<&'c str> {
         let name = match command {
             Command::RemoveUser { name } => name,
@@ -79,6 +79,7 @@ impl State {
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };
+
         let mut admins = self
             .users
             .iter()
@@ -105,6 +106,7 @@ impl State {
     pub(super) fn add_token(&mut self, token: Token) -> Result<Applied, Refused> {
         check_name(&token.name)?;
         token.rights.check().map_err(Refused::BadName)?;
+
         if self.tokens.values().any(|known| known.name == token.name) {
             return Err(Refused::Taken {
                 what: "token",
@@ -117,6 +119,7 @@ impl State {
                 max: TOKENS_MAX,
             });
         }
+
         let id = self.next_token;
         self.next_token = self.next_token.saturating_add(1);
         self.tokens_by_hash.insert(token.hash, id);
@@ -132,36 +135,38 @@ impl State {
                 max: USERS_MAX,
             });
         }
+
         let Some(known) = self.users.get_mut(&name) else {
             self.users.insert(name, user);
             return Ok(Applied::Made);
         };
-        let other_password = known.password_hash != user.password_hash;
+
+        let is_new_password = known.password_hash != user.password_hash;
         *known = User {
             made_ms: known.made_ms,
             ..user
         };
-        if other_password {
+        if is_new_password {
             // Anyone who knew the old password is signed out.
             self.sessions.retain(|_, session| session.user != name);
         }
+
         Ok(Applied::Changed)
     }
 
     /// If the password was replaced since it was checked, the command is refused as if the user did
     /// not exist.
-    pub(super) fn check_proved(&self, name: &str, password_hash: &str) -> Result<(), Refused> {
-        let holds = self
-            .users
-            .get(name)
-            .is_some_and(|user| user.password_hash == password_hash);
-        if holds {
-            Ok(())
-        } else {
-            Err(Refused::NotFound {
+    pub(super) fn check_password_unchanged(
+        &self,
+        name: &str,
+        password_hash: &str,
+    ) -> Result<(), Refused> {
+        match self.users.get(name) {
+            Some(user) if user.password_hash == password_hash => Ok(()),
+            Some(_) | None => Err(Refused::NotFound {
                 what: "user",
                 name: name.to_owned(),
-            })
+            }),
         }
     }
 
@@ -173,6 +178,7 @@ impl State {
         let Some(user) = self.users.get_mut(&name) else {
             return Err(Refused::NotFound { what: "user", name });
         };
+
         user.password_hash = password_hash;
         // Anyone who knew the old password is signed out.
         self.sessions.retain(|_, session| session.user != name);
@@ -183,6 +189,7 @@ impl State {
         if self.users.remove(&name).is_none() {
             return Err(Refused::NotFound { what: "user", name });
         }
+
         self.sessions.retain(|_, session| session.user != name);
         self.sections.user_groups.remove(&name);
         Ok(Applied::Removed)
@@ -198,10 +205,11 @@ impl State {
         name: String,
         made_ms: u64,
     ) -> Result<Applied, Refused> {
-        self.users
-            .get_mut(&name)
-            .ok_or(Refused::NotFound { what: "user", name })?
-            .made_ms = made_ms;
+        let Some(user) = self.users.get_mut(&name) else {
+            return Err(Refused::NotFound { what: "user", name });
+        };
+
+        user.made_ms = made_ms;
         Ok(Applied::Changed)
     }
 
@@ -252,11 +260,11 @@ impl State {
                 name: session.user,
             });
         };
-        let is_of_app = user
+        let is_app_user = user
             .scopes
             .iter()
             .all(|scope| matches!(scope, Scope::App | Scope::AppRead));
-        let max = if is_of_app && self.level() >= Level::FOUR {
+        let max = if is_app_user && self.level() >= Level::FOUR {
             APP_USER_SESSIONS_MAX
         } else {
             USER_SESSIONS_MAX
@@ -264,17 +272,20 @@ impl State {
 
         self.sessions
             .retain(|_, known| known.expires_ms > session.made_ms);
-        let mut mine: Vec<_> = self
+
+        // Make room by ending the user's oldest sessions.
+        let mut own_sessions: Vec<_> = self
             .sessions
             .iter()
             .filter(|(_, known)| known.user == session.user)
             .map(|(k, known)| (known.made_ms, *k))
             .collect();
-        mine.sort_unstable();
-        let too_many = (mine.len() + 1).saturating_sub(max);
-        for (_, oldest) in mine.into_iter().take(too_many) {
+        own_sessions.sort_unstable();
+        let too_many = (own_sessions.len() + 1).saturating_sub(max);
+        for (_, oldest) in own_sessions.into_iter().take(too_many) {
             self.sessions.remove(&oldest);
         }
+
         self.sessions.insert(key, session);
         Ok(Applied::Made)
     }
@@ -299,14 +310,17 @@ impl State {
 }
 
 pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
-    let is_name = |it: &String| {
-        !it.is_empty() && it.trim() == it && !it.contains(|c: char| c == ',' || c.is_control())
+    let is_name = |name: &String| {
+        !name.is_empty()
+            && name.trim() == name
+            && !name.contains(|c: char| c == ',' || c.is_control())
     };
     if groups.iter().all(is_name)
         && groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX
     {
         return Ok(());
     }
+
     Err(Refused::BadName(format!(
         "groups: a name is one line without commas or outer spaces, and all of a user's have at most \
          {GROUPS_BYTES_MAX} bytes"
@@ -325,9 +339,14 @@ pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
 
 /// Names go into logs and pages, so they may contain no control characters or markup.
 pub(super) fn check_name(name: &str) -> Result<(), Refused> {
-    let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ' ');
-    let edge = name.starts_with(' ') || name.ends_with(' ');
-    if name.is_empty() || edge || name.len() > NAME_BYTES_MAX || !name.chars().all(good) {
+    let is_allowed =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ' ');
+    let has_outer_space = name.starts_with(' ') || name.ends_with(' ');
+    if name.is_empty()
+        || has_outer_space
+        || name.len() > NAME_BYTES_MAX
+        || !name.chars().all(is_allowed)
+    {
         let rule = format!(
             "a name has 1 to {NAME_BYTES_MAX} characters of A-Z a-z 0-9 . _ - @ and inner spaces"
         );

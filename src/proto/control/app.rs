@@ -19,7 +19,7 @@ use crate::tasks::state::Change;
 use ringfort_base::id::BucketId;
 
 impl State {
-    /// Does not check the format level, unlike [`Self::apply`].
+    /// Applies a command of the app. Unlike [`Self::apply`], it does not check the format level.
     pub fn apply_to_app(&mut self, command: AppCommand) -> Result<Applied, Refused> {
         let mut app = App::clone(&self.sections.app);
         match command {
@@ -32,14 +32,17 @@ impl State {
                 paused,
             } => {
                 self.check_app_name(&version.name)?;
+
                 app.fleet_keys
                     .retain(|fleet, _| self.sections.fleets.contains_key(fleet));
                 app.fleet_keys.extend(fleet_keys);
                 app.paused.extend(paused);
                 app.rolled_back = None;
+
+                // Activating the current package again adds no version.
                 if app
                     .current()
-                    .is_some_and(|it| it.package == version.package)
+                    .is_some_and(|current| current.package == version.package)
                 {
                     app.is_on_trial &= is_on_trial;
                     let applied = if app == *self.sections.app {
@@ -57,8 +60,9 @@ impl State {
                 app.versions.push(*version);
                 app.versions
                     .drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
-                self.switch_app(app, revision, at_ms)
-                    .inspect(|_| self.sections.rolled_back_package = None)
+                let applied = self.switch_app(app, revision, at_ms)?;
+                self.sections.rolled_back_package = None;
+                Ok(applied)
             }
             AppCommand::RollBack { revision, rollback } => {
                 self.previous_app()?;
@@ -66,10 +70,12 @@ impl State {
                 let (version, package) = app
                     .versions
                     .pop()
-                    .map(|it| (it.version, it.package))
+                    .map(|removed| (removed.version, removed.package))
                     .unwrap_or_default();
+
                 let at_ms = app.rolled_back.insert(rollback).at_ms;
                 let applied = self.switch_app(app, revision, at_ms)?;
+
                 self.record_rollback(OfferKind::App, version);
                 if self.level() >= Level::FOUR {
                     self.sections.rolled_back_package.get_or_insert(package);
@@ -96,6 +102,7 @@ impl State {
                 if all.get(&package) == Some(&buckets) {
                     return Ok(Applied::Unchanged);
                 }
+
                 all.retain(|known, _| app.versions.iter().any(|version| version.package == *known));
                 all.insert(package, buckets);
                 Ok(Applied::Changed)
@@ -170,7 +177,7 @@ impl State {
             return declared.of_objects.contains(name);
         }
 
-        // Below format level 4, only the index that a class creates shows it.
+        // Below format level 4, the only sign is the index of alarms that a class creates.
         let is_of_class = |bucket: &Bucket| {
             bucket.definition.kind == Kind::Strong
                 && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
@@ -241,10 +248,13 @@ impl State {
         self.current_app()?;
         let servers = &mut self.sections.app.servers;
         let Some(mut server) = server else {
-            let removed = servers.remove(&name).map(|_| Applied::Removed);
-            return removed.ok_or_else(|| {
-                Reason::NotFound.because(format!("the app's server `{name}` has no address"))
-            });
+            return match servers.remove(&name) {
+                Some(_) => Ok(Applied::Removed),
+                None => {
+                    Err(Reason::NotFound
+                        .because(format!("the app's server `{name}` has no address")))
+                }
+            };
         };
         if servers.len() >= SERVERS_MAX && !servers.contains_key(&name) {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
@@ -252,26 +262,30 @@ impl State {
 
         // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing
         // the name at their own server.
-        if let Some(known) = servers
-            .get(&name)
-            .filter(|known| known.url == server.url && server.secret.is_none())
+        if let Some(known) = servers.get(&name)
+            && known.url == server.url
+            && server.secret.is_none()
         {
             server = known.clone();
         }
         server.secret.take_if(|secret| secret.reveal().is_empty());
-        Ok(servers
-            .insert(name, server)
-            .map_or(Applied::Made, |_| Applied::Changed))
+
+        match servers.insert(name, server) {
+            Some(_) => Ok(Applied::Changed),
+            None => Ok(Applied::Made),
+        }
     }
 
     /// Secrets outlast the app, because one may be the only key to its data.
     fn set_secret(&mut self, name: String, value: Option<Secret>) -> Result<Applied, Refused> {
         let secrets = &mut self.sections.app_secrets;
         let Some(value) = value else {
-            let removed = secrets.remove(&name).map(|_| Applied::Removed);
-            return removed.ok_or_else(|| {
-                Reason::NotFound.because(format!("the app's secret `{name}` is not set"))
-            });
+            return match secrets.remove(&name) {
+                Some(_) => Ok(Applied::Removed),
+                None => {
+                    Err(Reason::NotFound.because(format!("the app's secret `{name}` is not set")))
+                }
+            };
         };
 
         if !(1..=SECRET_BYTES_MAX).contains(&value.reveal().len()) {
@@ -285,9 +299,10 @@ impl State {
         }
 
         // The same value counts as a change too, or the audit would confirm a guess.
-        Ok(secrets
-            .insert(name, value)
-            .map_or(Applied::Made, |_| Applied::Changed))
+        match secrets.insert(name, value) {
+            Some(_) => Ok(Applied::Changed),
+            None => Ok(Applied::Made),
+        }
     }
 
     /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.
@@ -311,17 +326,14 @@ impl State {
                     paused,
                 })
                 .is_ok(),
-            None => self
-                .tasks
-                .apply(
-                    if paused {
-                        Change::Pause
-                    } else {
-                        Change::Resume { at_ms }
-                    }
-                    .of(job),
-                )
-                .is_ok(),
+            None => {
+                let change = if paused {
+                    Change::Pause
+                } else {
+                    Change::Resume { at_ms }
+                };
+                self.tasks.apply(change.of(job)).is_ok()
+            }
         }
     }
 
@@ -329,6 +341,7 @@ impl State {
         if self.buckets.contains_key(BUCKET) {
             return Applied::Unchanged;
         }
+
         let definition = Definition {
             kind: Kind::File,
             ..Definition::default()
@@ -354,6 +367,7 @@ impl State {
         if self.archives_of(objects).is_some() {
             return Ok(Applied::Unchanged);
         }
+
         let bucket = self
             .buckets
             .values()
@@ -370,8 +384,8 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// The bucket of archives, as it must be when the objects' bucket gets this definition. Changes
-    /// only `layout`.
+    /// Returns the bucket of archives as it must be when the objects' bucket gets this definition.
+    /// It may start a transition in `layout`, but does not store the bucket.
     pub(super) fn archives_bucket_for(
         &self,
         objects: BucketId,
@@ -410,8 +424,10 @@ impl State {
             .current()
             .map(|new| (new.jobs.clone(), new.alarms.clone()))
             .unwrap_or_default();
+
         app.paused
             .retain(|name| self.is_job_paused(name) == Some(true));
+
         for name in old_jobs.difference(&jobs) {
             if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
                 app.paused.insert(name.clone());

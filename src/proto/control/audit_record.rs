@@ -220,15 +220,14 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
                 | tasks::Change::Trim { .. }
                 | tasks::Change::Decide { .. } => Action::Internal,
             };
+
             // A source is scheduled by a task of the same name.
-            action.on(
-                if state.sections.sources.contains_key(name) {
-                    Source
-                } else {
-                    Task
-                },
-                name,
-            )
+            let kind = if state.sections.sources.contains_key(name) {
+                Source
+            } else {
+                Task
+            };
+            action.on(kind, name)
         }
         TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => {
             Action::Internal.into()
@@ -279,7 +278,8 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
             let dropped = old
                 .into_iter()
                 .flat_map(|sink| sink.feeds.keys())
-                .filter(|it| !buckets.contains(it));
+                .filter(|bucket| !buckets.contains(bucket));
+
             create_or_change(old.is_some())
                 .on(Sink, name)
                 .with_resources(

@@ -1,4 +1,4 @@
-//! Describes each command for the audit log, and says whether it concerns access. The text has
+//! Describes each command for the audit log, and decides whether it concerns access. The text has
 //! names and numbers, never a secret.
 
 use crate::access::scope;
@@ -15,7 +15,7 @@ impl Command {
     /// The audit text: the rest of a sentence that begins with the author.
     pub fn in_words(&self) -> String {
         match self {
-            Self::Begin(birth) => format!("begins cluster {}", birth.cluster),
+            Self::Begin(identity) => format!("begins cluster {}", identity.cluster),
             Self::PutBucket { name, definition } => describe_bucket(name, definition),
             Self::RemoveBucket { name } => format!("removes bucket `{name}` with all its data"),
             Self::SetColumns { bucket, columns } => {
@@ -201,7 +201,7 @@ impl Change {
                 let name = announcement
                     .name
                     .as_deref()
-                    .map_or_else(|| machine(*node), |it| machine_label(*node, Some(it)));
+                    .map_or_else(|| machine(*node), |name| machine_label(*node, Some(name)));
                 let at = comma_list(&announcement.addresses);
                 format!(
                     "says where {name} is: at {at}, release {}",
@@ -377,10 +377,12 @@ fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
 }
 
 fn sign_in_method(user: &super::User) -> &'static str {
-    match user {
-        _ if user.is_of_provider() => "of single sign-on",
-        _ if user.has_password() => "with a password",
-        _ => "without a password",
+    if user.is_of_provider() {
+        "of single sign-on"
+    } else if user.has_password() {
+        "with a password"
+    } else {
+        "without a password"
     }
 }
 

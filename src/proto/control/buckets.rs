@@ -15,8 +15,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// This bucket with another definition. New numbers start a transition in `layout`, during
-    /// which the old ones apply too.
+    /// Returns this bucket with another definition. A change of `n`, `r` or `w` starts a transition
+    /// in `layout`, during which the old values apply too.
     pub(super) fn redefined(
         &self,
         definition: Definition,
@@ -28,6 +28,7 @@ impl Bucket {
         } else {
             layout.change_numbers(self.numbers, to)?
         };
+
         Ok(Self {
             definition,
             numbers,
@@ -44,25 +45,27 @@ impl State {
             .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
-    /// The user's bucket that an internal one belongs to. The name of such a part ends with its
-    /// owner's id.
+    /// Returns the user's bucket that an internal bucket belongs to. The internal bucket's name
+    /// ends with its owner's id.
     pub fn owner_of_part(&self, name: &str) -> Option<&String> {
-        let (_, id) = name
-            .rsplit_once(['.', '-'])
-            .filter(|_| key::is_internal_bucket(name))?;
+        if !key::is_internal_bucket(name) {
+            return None;
+        }
+
+        let (_, id) = name.rsplit_once(['.', '-'])?;
         self.user_buckets()
             .find(|(_, bucket)| bucket.id.0.to_string() == id)
             .map(|(name, _)| name)
     }
 
     /// Refuses to change how an existing bucket is partitioned.
-    pub fn check_partition_by(&self, name: &str, wanted: PartitionBy) -> Result<(), Refused> {
+    pub fn check_partition_by(&self, name: &str, requested: PartitionBy) -> Result<(), Refused> {
         match self
             .buckets
             .get(name)
             .map(|bucket| PartitionBy::of(bucket.id))
         {
-            Some(fixed) if fixed != wanted => Err(Reason::Conflict.because(format!(
+            Some(fixed) if fixed != requested => Err(Reason::Conflict.because(format!(
                 "bucket `{name}` stays partitioned by {}; export it into a new bucket",
                 fixed.name()
             ))),
@@ -78,7 +81,7 @@ impl State {
         self.put_partitioned_bucket(name, definition, PartitionBy::Key)
     }
 
-    /// `partition_by` applies only to a new bucket.
+    /// Creates or changes a bucket. `partition_by` applies only to a new one.
     pub(super) fn put_partitioned_bucket(
         &mut self,
         name: String,
@@ -91,15 +94,18 @@ impl State {
         if definition.ttl_ms.is_some() {
             self.check_ttl_allowed(&name)?;
         }
+
         if let Some(bucket) = self.buckets.get(&name).cloned() {
             return self.change_bucket(name, &bucket, definition);
         }
+
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full {
                 what: "buckets",
                 max: BUCKETS_MAX,
             });
         }
+
         self.create_bucket(name, &definition, partition_by);
         Ok(Applied::Made)
     }
@@ -112,6 +118,7 @@ impl State {
         partition_by: PartitionBy,
     ) -> BucketId {
         let id = self.add_partitioned_bucket(name, definition.clone(), partition_by);
+
         if definition.kind == Kind::Register {
             self.add_register(id, definition);
         }
@@ -137,7 +144,8 @@ impl State {
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             self.check_no_new_ttl_on_linked_map(&name, &definition)?;
         }
-        // On a copy, because a later step may still refuse.
+
+        // Change a copy of the layout, because a later step may still refuse the command.
         let mut layout = self.layout.clone();
         let changed = bucket.redefined(definition, &mut layout)?;
         let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
@@ -147,6 +155,7 @@ impl State {
         if changed == *bucket && refused.is_none() {
             return Ok(Applied::Unchanged);
         }
+
         self.layout = layout;
         self.buckets.extend(
             [
@@ -159,7 +168,8 @@ impl State {
             .into_iter()
             .flatten(),
         );
-        self.let_log_follow(&name);
+
+        self.sync_log_definition(&name);
         self.settle();
         Ok(Applied::Changed)
     }
@@ -168,6 +178,7 @@ impl State {
         if self.buckets.contains_key(cache::DROPS_BUCKET) {
             return Applied::Unchanged;
         }
+
         let definition = Definition {
             ttl_ms: Some(cache::DROP_KEPT_MS),
             ..Definition::default()
@@ -189,7 +200,8 @@ impl State {
         self.add_bucket_with_id(name, definition, by.id(self.next_bucket))
     }
 
-    /// `id` is the next number with its flags.
+    /// Adds a bucket and advances `next_bucket`. `id` must be `next_bucket` with the bucket's
+    /// flags.
     pub(super) fn add_bucket_with_id(
         &mut self,
         name: String,
@@ -217,6 +229,7 @@ impl State {
                 name: bucket,
             });
         };
+
         let rows = presence::rows_bucket(known.id);
         let max = presence::BUCKETS_MAX;
         if self.buckets.contains_key(&rows) {
@@ -227,6 +240,7 @@ impl State {
                 "{max} buckets have presence already, which is the most; use one of them"
             )));
         }
+
         self.add_bucket(
             rows,
             Definition {
@@ -245,6 +259,7 @@ impl State {
         if rows.and_then(|rows| self.buckets.remove(&rows)).is_none() {
             return Applied::Unchanged;
         }
+
         self.advance_without_removed_buckets();
         Applied::Removed
     }
@@ -255,7 +270,7 @@ impl State {
             .filter_map(|name| presence::bucket_of_rows(name))
     }
 
-    /// A transition may have waited only for them.
+    /// Advances the layout, because a transition may have waited only for the removed buckets.
     fn advance_without_removed_buckets(&mut self) {
         let numbers = self.numbers();
         self.layout.advance(&numbers);
@@ -281,7 +296,8 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // Both records exist only from format level 4 on.
+        // A restore in place and the app's declared buckets are recorded only from format level 4
+        // on.
         self.check_not_being_replaced(&name)?;
         if let Some(declared) = self.app_buckets() {
             self.check_not_declared(declared, &name)?;

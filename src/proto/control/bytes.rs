@@ -11,7 +11,7 @@ use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 const ORDERED: u32 = 13;
 /// The variant number of [`Command::Audited`].
 const AUDITED: u32 = 39;
-/// How many such wrappers a command may have. A node that forwards a command adds none.
+/// How deeply these two commands may wrap another. A node that forwards a command adds no wrapper.
 const NESTING_MAX: usize = 2;
 
 impl Command {
@@ -28,6 +28,7 @@ impl Command {
         if bytes.len() > CONTROL_COMMAND_BYTES_MAX || nesting_depth(bytes) > NESTING_MAX {
             return Err(DecodeError::Content);
         }
+
         match postcard::take_from_bytes(bytes) {
             Ok((command, [])) => Ok(command),
             Ok(_) | Err(_) => Err(DecodeError::Content),
@@ -45,16 +46,15 @@ fn nesting_depth(bytes: &[u8]) -> usize {
 /// The bytes of the command that this one wraps. `None` if it wraps none or is invalid.
 fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
     match postcard::take_from_bytes::<u32>(bytes).ok()? {
-        (ORDERED, rest) => Some(
-            postcard::take_from_bytes::<(Attribution, String)>(rest)
-                .ok()?
-                .1,
-        ),
-        (AUDITED, rest) => Some(
-            postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest)
-                .ok()?
-                .1,
-        ),
+        (ORDERED, rest) => {
+            let (_, inner) = postcard::take_from_bytes::<(Attribution, String)>(rest).ok()?;
+            Some(inner)
+        }
+        (AUDITED, rest) => {
+            let (_, inner) =
+                postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest).ok()?;
+            Some(inner)
+        }
         _ => None,
     }
 }

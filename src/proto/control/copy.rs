@@ -45,6 +45,7 @@ impl State {
         if self.sections.restored_copy == copy {
             return Applied::Unchanged;
         }
+
         self.sections.restored_copy = copy;
         Applied::Changed
     }

@@ -1,5 +1,5 @@
-//! Describes the change of something that exists: each field that differs, with its old and its new
-//! value.
+//! Describes a command that changes an existing resource, for the audit log. The text lists each
+//! field that differs, with its old and its new value.
 
 use super::fleets::{self, FleetCommand};
 use super::members::Change;
@@ -32,13 +32,16 @@ impl Command {
             };
             change.in_words(|node| state.machine_label(node))
         };
-        let Some((subject, old, new)) = self.compared(state) else {
+
+        let Some((subject, old, new)) = self.compare(state) else {
             return plain();
         };
+
         let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
         let changes: Vec<_> = differing
             .map(|((name, old), (_, new))| format!("{name} from {old} to {new}"))
             .collect();
+
         if changes.is_empty() {
             plain()
         } else {
@@ -46,19 +49,20 @@ impl Command {
         }
     }
 
+    /// Returns the name of the changed resource, its old fields and its new fields.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "any other command says all in its own words"
     )]
-    fn compared(&self, state: &State) -> Option<(String, Fields, Fields)> {
+    fn compare(&self, state: &State) -> Option<(String, Fields, Fields)> {
         Some(match self {
             Self::PutBucket { name, definition }
             | Self::Schema(SchemaCommand::PutMap {
                 name, definition, ..
             }) => (
                 format!("bucket `{name}`"),
-                of_bucket(&state.buckets.get(name)?.definition),
-                of_bucket(definition),
+                bucket_fields(&state.buckets.get(name)?.definition),
+                bucket_fields(definition),
             ),
             Self::Fleet(FleetCommand::Put { name, definition }) => (
                 format!("fleet `{name}`"),
@@ -94,8 +98,8 @@ impl Command {
                 name, definition, ..
             }) => (
                 format!("task `{name}`"),
-                of_task(&state.tasks.all.get(name)?.definition),
-                of_task(definition),
+                task_fields(&state.tasks.all.get(name)?.definition),
+                task_fields(definition),
             ),
             Self::Source(
                 SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
@@ -136,10 +140,11 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
             ""
         }
     );
-    // The query may be a secret.
-    let differs_unseen = old.definition.from != put.definition.from
+
+    // The audit hides the query of an address because it may be a secret, so only note its change.
+    let has_hidden_change = old.definition.from != put.definition.from
         && old.definition.public_from() == put.definition.public_from();
-    let note = if differs_unseen {
+    let note = if has_hidden_change {
         " (the query changes)"
     } else {
         ""
@@ -147,8 +152,8 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
 
     Some((
         subject,
-        of_source(&old.definition, &task.definition, ""),
-        of_source(&put.definition, &put.task, note),
+        source_fields(&old.definition, &task.definition, ""),
+        source_fields(&put.definition, &put.task, note),
     ))
 }
 
@@ -159,7 +164,7 @@ fn compare_sink(
     definition: &sink::Definition,
 ) -> Option<(String, Fields, Fields)> {
     let old = state.sections.sinks.by_name.get(name)?;
-    let before = of_sink(&old.definition, old.feeds.keys().cloned().collect(), "");
+    let before = sink_fields(&old.definition, old.feeds.keys().cloned().collect(), "");
     let has_same_path = old.definition.path_and_query() == definition.path_and_query();
     let path_note = if has_same_path {
         ""
@@ -170,57 +175,64 @@ fn compare_sink(
     Some((
         format!("sink `{name}`"),
         before,
-        of_sink(definition, buckets.to_vec(), path_note),
+        sink_fields(definition, buckets.to_vec(), path_note),
     ))
 }
 
-fn of_bucket(it: &bucket::Definition) -> Fields {
+fn bucket_fields(definition: &bucket::Definition) -> Fields {
     vec![
-        ("n", it.n.to_string()),
-        ("r", it.r.to_string()),
-        ("w", it.w.to_string()),
+        ("n", definition.n.to_string()),
+        ("r", definition.r.to_string()),
+        ("w", definition.w.to_string()),
         (
             "ttl",
-            it.ttl_ms.map_or_else(|| "none".to_owned(), short_duration),
+            definition
+                .ttl_ms
+                .map_or_else(|| "none".to_owned(), short_duration),
         ),
-        ("class", format!("{:?}", it.class).to_lowercase()),
+        ("class", format!("{:?}", definition.class).to_lowercase()),
     ]
 }
 
-fn of_task(it: &Definition) -> Fields {
+fn task_fields(definition: &Definition) -> Fields {
     vec![
-        ("schedule", it.schedule.to_string()),
+        ("schedule", definition.schedule.to_string()),
         (
             "call",
-            it.public_call().map_or_else(|| "none".to_owned(), private),
+            definition
+                .public_call()
+                .map_or_else(|| "none".to_owned(), private),
         ),
-        ("late", short_duration(it.late_ms)),
-        ("overlap", format!("{:?}", it.overlap).to_lowercase()),
-        ("tries", it.tries.to_string()),
-        ("limit", short_duration(it.limit_ms)),
+        ("late", short_duration(definition.late_ms)),
+        (
+            "overlap",
+            format!("{:?}", definition.overlap).to_lowercase(),
+        ),
+        ("tries", definition.tries.to_string()),
+        ("limit", short_duration(definition.limit_ms)),
     ]
 }
 
-fn of_source(
-    it: &sources::definition::Definition,
+fn source_fields(
+    definition: &sources::definition::Definition,
     task: &Definition,
     address_note: &str,
 ) -> Fields {
     vec![
-        ("address", private(it.public_from()) + address_note),
-        ("target", format!("bucket `{}`", it.bucket)),
-        ("mode", it.mode.name().to_owned()),
+        ("address", private(definition.public_from()) + address_note),
+        ("target", format!("bucket `{}`", definition.bucket)),
+        ("mode", definition.mode.name().to_owned()),
         ("schedule", task.schedule.to_string()),
     ]
 }
 
-fn of_sink(it: &sink::Definition, mut buckets: Vec<String>, path_note: &str) -> Fields {
+fn sink_fields(definition: &sink::Definition, mut buckets: Vec<String>, path_note: &str) -> Fields {
     buckets.sort_unstable();
     vec![
         ("buckets", private(&buckets.join(", "))),
-        ("receiver", private(&it.abridged_to()) + path_note),
-        ("single", it.single.to_string()),
-        ("keep", short_duration(it.keep_ms)),
-        ("behind", short_duration(it.behind_ms)),
+        ("receiver", private(&definition.abridged_to()) + path_note),
+        ("single", definition.single.to_string()),
+        ("keep", short_duration(definition.keep_ms)),
+        ("behind", short_duration(definition.behind_ms)),
     ]
 }

@@ -1,4 +1,4 @@
-//! Documents within the control state, and the bucket of their old bodies.
+//! Applies the commands of documents, and creates the bucket that holds their old bodies.
 
 use super::{Applied, Refused, State};
 use crate::documents::{BUCKET, DocumentCommand, Documents};
@@ -11,6 +11,7 @@ impl State {
     ) -> Result<Applied, Refused> {
         let mut documents = Documents::clone(&self.sections.documents);
         let applied = documents.apply(command, self.version_floor())?;
+
         if documents.is_used() && !self.buckets.contains_key(BUCKET) {
             self.add_bucket(BUCKET.to_owned(), Definition::default());
         }

@@ -1,5 +1,4 @@
-//! File buckets within the control state. Each has an internal bucket for its chunks, with the same
-//! quorums.
+//! Manages the internal bucket in which a file bucket keeps its chunks. Both have the same quorums.
 
 use super::rejection::Reason;
 use super::{Bucket, Refused, State};
@@ -29,23 +28,24 @@ impl Bucket {
 }
 
 impl State {
-    /// `None` unless this is a file bucket.
+    /// Returns the bucket of chunks, or `None` if `bucket` is not a file bucket.
     pub fn chunks_of(&self, bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&chunks_bucket(bucket))
     }
 
     pub fn check_no_files(&self, name: &str) -> Result<(), Refused> {
-        self.buckets
-            .get(name)
-            .map_or(Ok(()), |bucket| bucket.check_holds_values(name))
+        match self.buckets.get(name) {
+            Some(bucket) => bucket.check_holds_values(name),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn add_chunks_bucket(&mut self, of: BucketId, definition: &Definition) {
         self.add_bucket(chunks_bucket(of), chunks_like(definition));
     }
 
-    /// The bucket of chunks, as it must be when its file bucket gets this definition. Changes only
-    /// `layout`.
+    /// Returns the bucket of chunks as it must be when its file bucket gets this definition. It may
+    /// start a transition in `layout`, but does not store the bucket.
     pub(super) fn chunks_bucket_for(
         &self,
         files: BucketId,

@@ -15,9 +15,10 @@ use ringfort_base::shared::Shared;
 use ringfort_base::size;
 
 pub const FLEETS_MAX: usize = 100;
-/// In all fleets together: at most 25 MiB of the control state, and a tenth of that with usual ids.
+/// The blocked ids of all fleets together. They take at most 25 MiB of the control state, and a
+/// tenth of that with usual ids.
 pub const BLOCKED_MAX: usize = 200_000;
-/// In one command.
+/// The most ids that one command may block or unblock.
 pub const IDS_AT_ONCE: usize = 1000;
 
 pub type Fleets = BTreeMap<String, Fleet>;
@@ -31,7 +32,7 @@ pub struct Fleet {
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FleetCommand {
-    /// Blocked ids stay blocked.
+    /// Creates or changes a fleet. Its blocked ids stay blocked.
     Put {
         name: String,
         definition: Definition,
@@ -47,7 +48,7 @@ pub enum FleetCommand {
         name: String,
         ids: Vec<String>,
     },
-    /// 0 is no limit.
+    /// Limits the bytes that each device may write in an hour. 0 means no limit.
     SetVolume {
         name: String,
         bytes_per_hour: u64,
@@ -60,9 +61,9 @@ pub enum Lapse {
     Blocked,
     Expired,
     TooEarly,
-    /// It is bound to other sites.
+    /// The token is bound to other sites.
     OtherSite,
-    /// Its fleet, its key or one of its patterns is gone.
+    /// The token's fleet, its key or one of its patterns was removed.
     Changed,
 }
 
@@ -97,7 +98,7 @@ impl FleetCommand {
 }
 
 /// A definition's fields for the audit log.
-pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
+pub(super) fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
     let list = |patterns: &[Pattern]| {
         private(
             &patterns
@@ -107,12 +108,16 @@ pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
                 .join(", "),
         )
     };
-    let keys: Vec<String> = it.keys.iter().map(fleet::PublicKey::fingerprint).collect();
+    let keys: Vec<String> = definition
+        .keys
+        .iter()
+        .map(fleet::PublicKey::fingerprint)
+        .collect();
     vec![
         ("keys", format!("[{}]", keys.join(", "))),
-        ("read", list(&it.read)),
-        ("write", list(&it.write)),
-        ("rate", it.rate.to_string()),
+        ("read", list(&definition.read)),
+        ("write", list(&definition.write)),
+        ("rate", definition.rate.to_string()),
     ]
 }
 
@@ -124,35 +129,35 @@ impl State {
     }
 
     pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), Lapse> {
-        let fleet = self
-            .sections
-            .fleets
-            .get(&device.fleet)
-            .filter(|fleet| device.is_kept_by(fleet.definition.arc()));
-        match fleet {
-            None => Err(Lapse::Changed),
-            Some(fleet) if fleet.blocked.contains(&device.id) => Err(Lapse::Blocked),
-            Some(_)
-                if device
-                    .expires_ms
-                    .is_some_and(|expires_ms| now_ms >= expires_ms) =>
-            {
-                Err(Lapse::Expired)
-            }
-            Some(_) if now_ms < device.not_before_ms => Err(Lapse::TooEarly),
-            Some(_)
-                if device
-                    .sites
-                    .as_deref()
-                    .is_some_and(|sites| !self.is_among(sites)) =>
-            {
-                Err(Lapse::OtherSite)
-            }
-            Some(_) => Ok(()),
+        let Some(fleet) = self.sections.fleets.get(&device.fleet) else {
+            return Err(Lapse::Changed);
+        };
+        if !device.is_kept_by(fleet.definition.arc()) {
+            return Err(Lapse::Changed);
         }
+        if fleet.blocked.contains(&device.id) {
+            return Err(Lapse::Blocked);
+        }
+
+        if device
+            .expires_ms
+            .is_some_and(|expires_ms| now_ms >= expires_ms)
+        {
+            return Err(Lapse::Expired);
+        }
+        if now_ms < device.not_before_ms {
+            return Err(Lapse::TooEarly);
+        }
+
+        if let Some(sites) = device.sites.as_deref()
+            && !self.is_site_among(sites)
+        {
+            return Err(Lapse::OtherSite);
+        }
+        Ok(())
     }
 
-    fn is_among(&self, sites: &[String]) -> bool {
+    fn is_site_among(&self, sites: &[String]) -> bool {
         let name = self.sections.settings.get(super::settings::SITE_NAME);
         name.is_some_and(|name| sites.iter().any(|site| site == name.reveal()))
     }
@@ -177,6 +182,7 @@ impl State {
         if self.fleet_volume(&name) == bytes_per_hour {
             return Ok(Applied::Unchanged);
         }
+
         self.sections.fleet_volumes.insert(name, bytes_per_hour);
         Ok(Applied::Changed)
     }
@@ -198,8 +204,8 @@ impl State {
                 self.sections.fleet_volumes.remove(&name);
                 Ok(Applied::Removed)
             }
-            FleetCommand::Block { name, ids } => self.block(&name, ids, true),
-            FleetCommand::Unblock { name, ids } => self.block(&name, ids, false),
+            FleetCommand::Block { name, ids } => self.set_blocked(&name, ids, true),
+            FleetCommand::Unblock { name, ids } => self.set_blocked(&name, ids, false),
             FleetCommand::SetVolume {
                 name,
                 bytes_per_hour,
@@ -213,6 +219,8 @@ impl State {
         definition
             .check()
             .map_err(|why| Reason::Invalid.because(why))?;
+
+        // No device may reach the keys of another pattern, in any fleet, by the choice of its id.
         let others = self
             .sections
             .fleets
@@ -232,6 +240,7 @@ impl State {
                 )));
             }
         }
+
         let (blocked, applied) = match self.sections.fleets.get(&name) {
             Some(known) if *known.definition == definition => return Ok(Applied::Unchanged),
             Some(known) => (known.blocked.clone(), Applied::Changed),
@@ -252,7 +261,7 @@ impl State {
         Ok(applied)
     }
 
-    fn block(
+    fn set_blocked(
         &mut self,
         name: &str,
         ids: Vec<String>,
@@ -261,9 +270,10 @@ impl State {
         if ids.len() > IDS_AT_ONCE {
             return Err(Reason::Invalid.because(format!("ids: at most {IDS_AT_ONCE} at once")));
         }
-        ids.iter()
-            .try_for_each(|id| fleet::check_id(id))
-            .map_err(|why| Reason::Invalid.because(why))?;
+        for id in &ids {
+            fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
+        }
+
         let known = &self.fleet(name)?.blocked;
         let changes: BTreeSet<String> = ids
             .into_iter()
@@ -277,6 +287,7 @@ impl State {
                 "a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead"
             )));
         }
+
         if let Some(Fleet { blocked, .. }) = self.sections.fleets.get_mut(name) {
             if is_blocked {
                 blocked.extend(changes)

@@ -26,21 +26,21 @@ impl State {
     }
 
     pub(super) fn raise_stamps(&mut self, name: String, floor_ms: u64) -> Result<Applied, Refused> {
-        let id = self
-            .buckets
-            .get(&name)
-            .ok_or(Refused::NotFound {
+        let Some(bucket) = self.buckets.get(&name) else {
+            return Err(Refused::NotFound {
                 what: "bucket",
                 name,
-            })?
-            .id;
+            });
+        };
+        let id = bucket.id;
+
         let floor = Stamp::after(floor_ms, self.stamp_floor(id));
         self.sections.stamp_floors.insert(id, floor);
         Ok(Applied::Changed)
     }
 
-    /// New versions in this bucket sort after it. A restore sets it if a saved version is ahead of
-    /// the clock.
+    /// The stamp that all new versions in this bucket sort after. A restore sets it if a saved
+    /// version is ahead of the clock.
     pub fn stamp_floor(&self, bucket: BucketId) -> Option<Stamp> {
         self.sections.stamp_floors.get(&bucket).copied()
     }
@@ -50,13 +50,13 @@ impl State {
         self.layout.version / FENCE_JUMP
     }
 
-    /// The fences of a new task or register are above it.
+    /// The number that all fences of a new task or register exceed.
     pub(super) fn fence_floor(&self) -> u64 {
         floor_after_restore(0, self.sections.restored_ms)
             .saturating_add(self.recoveries() * FENCE_JUMP)
     }
 
-    /// The number of a document's next version is above it.
+    /// The number that every new version of a document exceeds.
     pub(super) fn version_floor(&self) -> u64 {
         if !self.has_rule(Rule::SkipsDocumentVersions) {
             return 0;

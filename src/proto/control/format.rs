@@ -1,5 +1,5 @@
-//! The format level says which commands, bucket kinds, records and peer messages a cluster may use.
-//! It only rises, and only when no machine runs a release below it or can go back to one.
+//! The format level decides which commands, bucket kinds, records and peer messages a cluster may
+//! use. It only rises, and only when no machine runs a release below it or can go back to one.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,16 +22,16 @@ pub struct Level(pub u8);
 const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
 
 impl Level {
-    /// All that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is migrated](migrate)
-    /// before it serves.
+    /// The highest level that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is
+    /// migrated](migrate) before it serves.
     pub const OLDEST: Self = Self(3);
-    /// All that release 0.6.0 adds.
+    /// The level with the formats that release 0.6.0 adds.
     pub const FOUR: Self = Self(4);
-    /// The highest that this program reads.
+    /// The highest level that this program reads.
     pub const NEWEST: Self = Self::FOUR;
 
-    /// The highest level that a release reads, as far as this program knows. The default for an
-    /// unsupported release.
+    /// Returns the highest level that a release reads, as far as this program knows. An unsupported
+    /// release gets the default level.
     pub fn of(name: &str) -> Self {
         let reached = FIRST_RELEASES
             .into_iter()
@@ -51,7 +51,8 @@ impl Level {
     }
 }
 
-/// A level as it is stored. It names its release, so that an older program can say what it needs.
+/// A level as it is stored. It names its release, so that an older program can report which release
+/// the cluster needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Format {
     pub level: Level,
@@ -73,8 +74,8 @@ impl Command {
         level
     }
 
-    /// The level of this command alone, without the command that it wraps. The default if every
-    /// cluster takes it.
+    /// Returns the level of this command alone, without the command that it wraps. A command that
+    /// every cluster accepts has the default level.
     fn own_level(&self) -> Level {
         if matches!(
             self,
@@ -86,7 +87,7 @@ impl Command {
         ) {
             Level::FOUR
         } else if matches!(self, Self::Audited { .. }) {
-            // A peer that is still being migrated would refuse it.
+            // A peer that is still being migrated would refuse this command.
             Level::OLDEST
         } else {
             Level::default()
@@ -98,6 +99,7 @@ impl Command {
         if let Self::Ordered { command, .. } | Self::Audited { command, .. } = self {
             return command.raises_to();
         }
+
         if let Self::RaiseLevel(format) = self {
             Some(format)
         } else {
@@ -115,8 +117,8 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the messages of this level. That is enough for one that stores no
-    /// new format.
+    /// Whether a node understands the messages of this level. That suffices for sending a message
+    /// that stores no new format.
     pub fn understands(&self, node: NodeId, level: Level) -> bool {
         self.level() >= level
             || self
@@ -133,28 +135,31 @@ impl State {
                 format.release
             )))
         };
+
         let members: Vec<_> = self
             .members
             .values()
             .filter(|member| member.state != MemberState::Removed)
             .collect();
-        // A founder raises the level before it has announced its release.
-        let has_told = |name: &str| !name.is_empty() || members.len() > 1;
+
+        // The first node of a cluster raises the level before it has announced its release.
+        let has_announced = |name: &str| !name.is_empty() || members.len() > 1;
         if let Some(old) = members
             .iter()
-            .find(|member| has_told(&member.release) && is_older(&member.release))
+            .find(|member| has_announced(&member.release) && is_older(&member.release))
         {
             let name = &old.name;
             let runs = &old.release;
-            let finish = self
-                .update
-                .open_releases()
-                .next()
-                .map_or("", |_| ", then run `ringfort update finish`");
+            let finish = if self.update.open_releases().next().is_some() {
+                ", then run `ringfort update finish`"
+            } else {
+                ""
+            };
             return refuse(format!(
                 "{name} still runs {runs}; update all machines{finish}"
             ));
         }
+
         match self.update.open_releases().find(|name| is_older(name)) {
             Some(old) => refuse(format!(
                 "the cluster can still go back to {old}; run `ringfort update finish` first"
@@ -186,15 +191,16 @@ impl State {
         )))
     }
 
-    /// Keeps a program out that cannot read the cluster's data.
+    /// Refuses a machine whose release cannot read the cluster's data.
     pub(super) fn check_release(&self, runs: &str) -> Result<(), Refused> {
         let Some(Format { release: first, .. }) = &self.sections.format else {
             return Ok(());
         };
+
         if !release::is_newer(first, runs) {
             return Ok(());
         }
-        // A variant that an older program can decode.
+        // Use `Refused::Update`, because an older program can decode that variant.
         Err(Refused::Update(format!(
             "this cluster needs release {first} or newer, and this machine runs {runs}; install a newer one here"
         )))

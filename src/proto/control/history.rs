@@ -26,11 +26,11 @@ struct Branch {
     /// The indexes of its first and last entry.
     first: u64,
     last: u64,
-    /// The first bucket number that it may have issued.
+    /// The first bucket number that this branch may have issued.
     next_bucket: u32,
 }
 
-/// Empty below format level 4.
+/// The latest branches of a log, oldest first. It is empty below format level 4.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
     branches: VecDeque<Branch>,
@@ -82,7 +82,7 @@ impl History {
             .iter()
             .enumerate()
             .rev()
-            .find_map(|(at, it)| Some((at, position_in_other(it)?)));
+            .find_map(|(at, branch)| Some((at, position_in_other(branch)?)));
         let (own, theirs) = match common {
             Some((own, theirs)) => (own + 1, theirs + 1),
             None if self.is_truncated || other.is_truncated => return None,
@@ -125,7 +125,7 @@ impl History {
 /// A node's log, as far as a comparison needs it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
-    /// It covers the entries that are not applied too.
+    /// The history of the whole log, including entries that are not applied yet.
     pub history: History,
     /// The index after the last applied entry.
     pub applied: u64,
@@ -141,14 +141,14 @@ impl Lineage {
             self.history.tip(other.applied),
             other.history.tip(other.applied),
         ) {
-            // A new node, or one that was last up below level 4.
+            // `other` is a new node, or was last up below level 4.
             (Tip::Unknown, Tip::None) => Some(true),
             (Tip::Unknown, _) => None,
             (own, theirs) => Some(own == theirs && self.end >= other.applied),
         }
     }
 
-    /// Whether each has applied entries that the other lacks. Within one history that cannot
+    /// Whether each log has applied entries that the other lacks. Within one history that cannot
     /// happen.
     pub fn diverges_from(&self, other: &Self) -> bool {
         self.contains(other) == Some(false) && other.contains(self) == Some(false)
@@ -172,7 +172,8 @@ impl HistoryMark {
     /// No request begins with this byte, because its first one is a format version.
     const TAG: u8 = 0xff;
 
-    /// `None` before the first branch, when peers may run a release that knows no marks.
+    /// Returns the mark of the entries before `next`. There is none before the first branch,
+    /// because peers may then run a release that knows no marks.
     pub fn of(history: &History, next: u64) -> Option<Self> {
         let Tip::Entry { branch, index } = history.tip(next) else {
             return None;
@@ -184,12 +185,13 @@ impl HistoryMark {
         })
     }
 
+    /// Returns the request with this mark in front of it.
     pub fn before(self, request: &[u8]) -> Vec<u8> {
         let fields = [self.next, self.branch, self.index].map(u64::to_le_bytes);
         [&[Self::TAG], fields.as_flattened(), request].concat()
     }
 
-    /// The mark, if there is one, and the request.
+    /// Splits a message into its mark, if it has one, and the request.
     pub fn split(bytes: &[u8]) -> (Option<Self>, &[u8]) {
         let parse = || {
             let (next, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
@@ -256,9 +258,9 @@ impl State {
             .collect()
     }
 
-    /// The bucket number from which a node must drop its data, before it replaces this state by
-    /// `new`. `None` if all its ids keep their meaning. It has applied the entries before
-    /// `applied`.
+    /// Returns the bucket number from which a node must drop its data before it replaces this state
+    /// by `new`, or `None` if all its ids keep their meaning. The node has applied the entries
+    /// before `applied`.
     pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
         // Only a recovery can make a node leave its history.
         if new.generation <= self.generation {
@@ -266,9 +268,11 @@ impl State {
         }
 
         let (own, theirs) = (&self.sections.history, &new.sections.history);
-        let by_history = own
-            .first_disputed_bucket(theirs)
-            .filter(|_| own.tip(applied) != theirs.tip(applied));
+        let by_history = if own.tip(applied) == theirs.tip(applied) {
+            None
+        } else {
+            own.first_disputed_bucket(theirs)
+        };
 
         // Without a history, only a name shows that an id was issued twice. No bucket is renamed at
         // those levels.
@@ -277,22 +281,24 @@ impl State {
                 .iter()
                 .any(|(other, bucket)| number_of(bucket.id) == *id && other != *name)
         };
-        let unrecorded = self
-            .buckets
-            .iter()
-            .filter(|_| self.level() < Level::FOUR && new.level() < Level::FOUR);
-        let by_name = unrecorded
-            .map(|(name, it)| (name, number_of(it.id)))
-            .filter(is_disputed)
-            .map(|(_, id)| id);
+        let by_name = if self.level() < Level::FOUR && new.level() < Level::FOUR {
+            self.buckets
+                .iter()
+                .map(|(name, bucket)| (name, number_of(bucket.id)))
+                .filter(is_disputed)
+                .map(|(_, id)| id)
+                .min()
+        } else {
+            None
+        };
 
-        let first = by_name.chain(by_history).min()?;
-        (self.next_bucket > first
+        let first = by_name.into_iter().chain(by_history).min()?;
+        let is_issued = self.next_bucket > first
             || new
                 .buckets
                 .values()
-                .any(|bucket| number_of(bucket.id) >= first))
-        .then_some(first)
+                .any(|bucket| number_of(bucket.id) >= first);
+        is_issued.then_some(first)
     }
 }
 

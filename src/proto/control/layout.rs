@@ -21,14 +21,14 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// A cluster of one grows by itself only to this many owners, because writes on two survive no
-/// failure.
-const GROWN: usize = 3;
+/// A cluster with one owner adds owners by itself only once it has this many, because writes on two
+/// owners survive no failure.
+const OWNERS_MIN_TO_GROW: usize = 3;
 
 /// A plan that waits for an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
-    /// Never reused.
+    /// The number of the plan, which is never reused.
     pub version: u64,
     pub plan: Plan,
 }
@@ -39,9 +39,10 @@ impl State {
         if self.birth.is_none() {
             return Err(Refused::NotBegun);
         }
-        // On a copy, because a late step may still refuse.
+
+        // Change a copy, because a later step may still refuse the command.
         let mut next = self.clone();
-        let applied = next.change_parts(change)?;
+        let applied = next.apply_change(change)?;
         if !matches!(applied, Applied::Unchanged | Applied::AdmittedBefore(_)) {
             next.settle();
             *self = next;
@@ -49,7 +50,7 @@ impl State {
         Ok(applied)
     }
 
-    fn change_parts(&mut self, change: Change) -> Result<Applied, Refused> {
+    fn apply_change(&mut self, change: Change) -> Result<Applied, Refused> {
         match change {
             Change::Invite {
                 hash,
@@ -60,7 +61,7 @@ impl State {
             Change::RemoveInvite { id } => self.remove_invite(id),
             Change::Admit(admission) => {
                 let applied = self.admit(*admission)?;
-                self.stage_where_manual();
+                self.stage_if_manual();
                 Ok(applied)
             }
             Change::Announce { node, announcement } => self.announce(node, announcement),
@@ -92,10 +93,11 @@ impl State {
                 synced,
             } => self.report(node, adopted, &synced),
             Change::Lost { node } => {
-                self.known(node)?;
+                self.member_mut(node)?;
                 if !self.layout.lists(node) {
                     return Ok(Applied::Unchanged);
                 }
+
                 self.void_fences_held_only_by(node);
                 self.layout.lost(node);
                 Ok(Applied::Changed)
@@ -107,14 +109,15 @@ impl State {
                         known: self.generation,
                     });
                 }
+
                 self.generation = generation;
                 Ok(Applied::Changed)
             }
         }
     }
 
-    /// The numbers on which verdicts for operators are based. Internal buckets, such as the task
-    /// ledger, must not lower them.
+    /// Returns `n`, `r` and `w` of the user's buckets, on which verdicts for operators are based.
+    /// Internal buckets, such as the task ledger, must not lower a verdict.
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.numbers)
@@ -136,11 +139,11 @@ impl State {
         self.staged = Some(Staged { version, plan }).into();
     }
 
-    pub(super) fn stage_where_manual(&mut self) {
+    pub(super) fn stage_if_manual(&mut self) {
         if self.layout_commit == LayoutCommit::Manual {
-            let wanted = self.wanted();
-            if wanted != self.layout.nodes {
-                self.stage(Plan::new(&self.layout, wanted));
+            let target = self.target_candidates();
+            if target != self.layout.nodes {
+                self.stage(Plan::new(&self.layout, target));
             }
         }
     }
@@ -149,6 +152,7 @@ impl State {
         if self.staged.is_none() {
             return Applied::Unchanged;
         }
+
         self.staged = None.into();
         for (node, member) in self.members.iter_mut() {
             if member.state == MemberState::Leaving && self.layout.nodes.contains_key(node) {
@@ -177,16 +181,19 @@ impl State {
             });
         };
         let plan = staged.plan.clone();
+
         if let Some(node) = accept_loss
             .iter()
             .find(|node| self.member(**node).is_some())
         {
             return Err(Refused::StillMember(*node));
         }
+
         let listed = accept_loss.iter().filter(|node| self.layout.lists(**node));
         self.gone.extend(listed.copied().collect::<Vec<_>>());
         let numbers = self.numbers();
-        self.force();
+        self.force_without_gone();
+
         // The plan was current when it was staged, and the forced steps since do not invalidate it.
         let plan = Plan {
             base: self.layout.planned,
@@ -194,7 +201,7 @@ impl State {
         };
         self.layout.commit(plan, &numbers)?;
         self.staged = None.into();
-        self.force();
+        self.force_without_gone();
         Ok(Applied::Changed)
     }
 
@@ -213,8 +220,10 @@ impl State {
             }
             .into());
         }
+
         // A leaving node's reports count until it is out of every list. A removed node's do not.
-        self.known(node)?;
+        self.member_mut(node)?;
+
         let before = self.layout.clone();
         let numbers = self.numbers();
         self.layout.report(node, adopted, synced, &numbers);
@@ -228,14 +237,14 @@ impl State {
     /// Applies all consequences of a command. It is idempotent.
     pub(super) fn settle(&mut self) {
         self.drop_old_numbers();
-        self.force();
-        self.take_places();
+        self.force_without_gone();
+        self.apply_replacements();
         if self.layout_commit == LayoutCommit::Auto {
-            self.commit_wanted();
-            self.force();
+            self.commit_target();
+            self.force_without_gone();
         }
         self.renew_staged();
-        self.move_members();
+        self.update_member_states();
         // A forced step may have ended a change of numbers.
         self.drop_old_numbers();
     }
@@ -247,6 +256,7 @@ impl State {
             .filter(|(_, bucket)| bucket.numbers.old.is_some());
         let settled = changing.filter(|(_, bucket)| self.layout.is_settled(bucket.numbers));
         let settled: Vec<String> = settled.map(|(name, _)| name.clone()).collect();
+
         for name in settled {
             if let Some(bucket) = self.buckets.get_mut(&name) {
                 bucket.numbers = bucket.numbers.now.into();
@@ -255,10 +265,11 @@ impl State {
     }
 
     /// Continues without the nodes whose loss was accepted, while any list still has them.
-    fn force(&mut self) {
+    fn force_without_gone(&mut self) {
         if self.gone.is_empty() {
             return;
         }
+
         let numbers = self.numbers();
         let Self { layout, gone, .. } = self;
         let has_lost = !layout.force(gone, &numbers).is_empty();
@@ -266,19 +277,20 @@ impl State {
         self.void_fences(|_, _| has_lost);
     }
 
-    /// Commits the plan that the members call for. It waits while a partition is finishing a
-    /// transition, which would refuse it.
-    fn commit_wanted(&mut self) {
-        let wanted = self.wanted();
-        if wanted == self.layout.nodes
+    /// Commits a plan for [`Self::target_candidates`]. It waits while a partition is finishing a
+    /// transition, because the layout would refuse the plan.
+    fn commit_target(&mut self) {
+        let target = self.target_candidates();
+        if target == self.layout.nodes
             || !self
                 .layout
                 .assignments()
-                .all(|(_, assignment)| can_be_aimed(assignment))
+                .all(|(_, assignment)| accepts_new_target(assignment))
         {
             return;
         }
-        let plan = Plan::new(&self.layout, wanted);
+
+        let plan = Plan::new(&self.layout, target);
         let numbers = self.numbers();
         // A refusal changes nothing, and the next command tries again.
         let _later: Result<(), _> = self.layout.commit(plan, &numbers);
@@ -293,6 +305,7 @@ impl State {
         else {
             return;
         };
+
         let nodes = staged.plan.nodes.clone();
         let nodes = self.candidates(|node| nodes.contains_key(&node));
         if nodes == self.layout.nodes || !nodes.values().any(|candidate| candidate.weight > 0) {
@@ -302,9 +315,11 @@ impl State {
         }
     }
 
-    fn move_members(&mut self) {
+    /// Ends the join of each node that owns its share, and removes each leaving node that is in no
+    /// preference list.
+    fn update_member_states(&mut self) {
         let layout: &Layout = &self.layout;
-        let comes = |node: NodeId, assignment: &Assignment| {
+        let is_incoming = |node: NodeId, assignment: &Assignment| {
             let next = assignment
                 .next
                 .as_ref()
@@ -315,9 +330,10 @@ impl State {
             layout.nodes.contains_key(&node)
                 && !layout
                     .assignments()
-                    .any(|(_, assignment)| comes(node, assignment))
+                    .any(|(_, assignment)| is_incoming(node, assignment))
         };
-        let moved = |(node, state): (NodeId, MemberState)| match state {
+
+        let next_state = |(node, state): (NodeId, MemberState)| match state {
             MemberState::Joining if has_joined(node) => {
                 Some((node, MemberState::Member, "it has joined"))
             }
@@ -331,21 +347,22 @@ impl State {
             | MemberState::Leaving
             | MemberState::Removed => None,
         };
+
         let states = self
             .members
             .iter()
             .map(|(node, member)| (*node, member.state));
-        let moves: Vec<_> = states.filter_map(moved).collect();
-        for (node, state, reason) in moves {
+        let transitions: Vec<_> = states.filter_map(next_state).collect();
+        for (node, state, reason) in transitions {
             if let Some(member) = self.members.get_mut(&node) {
                 member.become_state(state, reason);
             }
         }
     }
 
-    /// The candidates that the members call for: all that stay. But a single owner remains alone
-    /// until there are three.
-    pub(super) fn wanted(&self) -> BTreeMap<NodeId, Candidate> {
+    /// Returns the nodes that the layout should have: all members that stay. But a single owner
+    /// remains alone until there are three.
+    pub(super) fn target_candidates(&self) -> BTreeMap<NodeId, Candidate> {
         let owners = self.candidates(|_| true);
         let owners: Vec<NodeId> = owners
             .into_iter()
@@ -359,9 +376,10 @@ impl State {
                 .is_some_and(|candidate| candidate.weight > 0)
         };
         let present = owners.iter().filter(owns).count();
-        if owners.len() >= GROWN || present > 1 {
+        if owners.len() >= OWNERS_MIN_TO_GROW || present > 1 {
             return self.candidates(|_| true);
         }
+
         let only = owners.iter().find(owns).or(owners.first()).copied();
         self.candidates(|node| Some(node) == only)
     }
@@ -374,27 +392,35 @@ impl State {
             .keys()
             .next()
             .filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
-        let waits =
+
+        let is_eligible =
             |member: &Member| member.stays() && member.weight > 0 && member.replaces.is_none();
-        let few = self.members.values().filter(|member| waits(member)).count() < GROWN;
-        let is_second = few && self.staged.is_none() && self.member(node).is_some_and(waits);
-        self.member(*only).filter(|_| is_second)
+        let has_too_few = self
+            .members
+            .values()
+            .filter(|member| is_eligible(member))
+            .count()
+            < OWNERS_MIN_TO_GROW;
+        let is_second =
+            has_too_few && self.staged.is_none() && self.member(node).is_some_and(is_eligible);
+        if is_second { self.member(*only) } else { None }
     }
 
     fn candidates(&self, among: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
         // A replacement gets only the positions of the node that it replaces.
-        let comes = |member: &Member| member.stays() && member.replaces.is_none();
+        let is_candidate = |member: &Member| member.stays() && member.replaces.is_none();
         let staying = self
             .members
             .iter()
-            .filter(|(node, member)| comes(member) && among(**node));
+            .filter(|(node, member)| is_candidate(member) && among(**node));
         staying
             .map(|(node, member)| (*node, member.candidate()))
             .collect()
     }
 }
 
-fn can_be_aimed(assignment: &Assignment) -> bool {
+/// Whether a new plan may change the partition's target. It may not while a transition finishes.
+fn accepts_new_target(assignment: &Assignment) -> bool {
     assignment
         .next
         .as_ref()

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A node id is never reused. A removed node stays as a tombstone without addresses.
-//! - A refused join gets the same answer whatever the cause.
+//! - A refused join gets the same response whatever the cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,30 +25,31 @@ use ringfort_base::time;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// Removed nodes that are remembered by name. Their ids are never reused in any case.
+/// How many removed nodes are remembered by name. Their ids are never reused in any case.
 const REMOVED_NODES_MAX: usize = 256;
 /// The longest DNS name with a port, plus room for brackets and an IPv6 zone.
 const NODE_ADDRESS_BYTES_MAX: usize = 270;
 /// Bytes of the URL at which devices reach a node.
 const NODE_URL_BYTES_MAX: usize = 512;
-/// Unexpired invites, used or not.
+/// The most unexpired invites, whether used or not.
 const INVITES_MAX: usize = 64;
 /// A token left in a mailbox must not admit nodes forever.
 const INVITE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 pub const ZONE_DEFAULT: &str = "default";
 
-/// Stored: variants are appended, never reordered.
+/// The state of a machine's membership in the cluster.
+// This type is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Membership")]
 pub enum MemberState {
-    /// Admitted, but it does not own its full share yet.
+    /// The machine is admitted, but does not own its full share of the data yet.
     Joining,
     Member,
-    /// It hands its data to the others.
+    /// The machine is handing its data to the others.
     Leaving,
-    /// Gone for good. Its id is never reused.
+    /// The machine is no longer a member. Its id is never reused.
     Removed,
 }
 
@@ -64,11 +65,11 @@ pub struct Member {
     pub url: Option<String>,
     pub state: MemberState,
     pub release: String,
-    /// Wall time.
+    /// The time of admission, by the wall clock.
     pub admitted_ms: u64,
     /// SHA-256 of the nonce that it was admitted with; none for a cluster's first node.
     pub key: Option<[u8; 32]>,
-    /// Why it is in this state.
+    /// Why the member is in its current state.
     pub reason: String,
     /// The node whose positions it takes as soon as the layout allows.
     pub replaces: Option<NodeId>,
@@ -122,15 +123,15 @@ pub struct Announcement {
     pub name: Option<String>,
 }
 
-/// Whether a plan for joins, leaves and removals waits for an operator. Stored: variants are
-/// appended, never reordered.
+/// Whether a plan for joins, leaves and removals waits for an operator.
+// This type is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutCommit {
-    /// It is committed as soon as the layout allows.
+    /// A plan is committed as soon as the layout allows.
     #[default]
     Auto,
-    /// It is staged, and an operator commits it.
+    /// A plan is staged, and an operator commits it.
     Manual,
 }
 
@@ -209,16 +210,16 @@ pub enum Change {
 }
 
 impl Member {
-    fn first(birth: &ClusterIdentity) -> Self {
+    fn first(identity: &ClusterIdentity) -> Self {
         Self {
-            name: format!("node-{}", birth.node),
+            name: format!("node-{}", identity.node),
             zone: ZONE_DEFAULT.to_owned(),
             weight: NODE_WEIGHT_DEFAULT,
             addresses: Vec::new(),
             url: None,
             state: MemberState::Member,
             release: String::new(),
-            admitted_ms: birth.at_ms,
+            admitted_ms: identity.at_ms,
             key: None,
             reason: "the cluster began with it".to_owned(),
             replaces: None,
@@ -233,7 +234,7 @@ impl Member {
         }
     }
 
-    /// Whether it is to own data.
+    /// Whether the member is neither leaving nor removed.
     pub fn stays(&self) -> bool {
         matches!(self.state, MemberState::Joining | MemberState::Member)
     }
@@ -257,7 +258,7 @@ pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
 }
 
 impl State {
-    /// A node in a sentence: "machine `n2`", or "machine 2" if it is no member.
+    /// Names a node for a message: "machine `n2`", or "machine 2" if the node is unknown.
     pub fn machine_label(&self, node: NodeId) -> String {
         machine_label(
             node,
@@ -266,20 +267,23 @@ impl State {
     }
 
     /// Adds the first node, which owns everything.
-    pub(super) fn settle_first(&mut self) {
-        let Some(birth) = &self.birth else { return };
-        let member = Member::first(birth);
-        let mut layout = Layout::first(birth.node, member.candidate());
+    pub(super) fn add_first_member(&mut self) {
+        let Some(identity) = &self.birth else { return };
+
+        let member = Member::first(identity);
+        let mut layout = Layout::first(identity.node, member.candidate());
         if self.layout.version > 0 {
             layout.outrun(self.layout.version);
         }
         self.layout = layout.into();
-        self.next_node = self.next_node.max(birth.node.0.saturating_add(1));
-        self.members = BTreeMap::from([(birth.node, member)]).into();
-        (self.next_invite, self.next_plan) = (self.next_invite.max(1), self.next_plan.max(1));
+        self.next_node = self.next_node.max(identity.node.0.saturating_add(1));
+        self.members = BTreeMap::from([(identity.node, member)]).into();
+
+        self.next_invite = self.next_invite.max(1);
+        self.next_plan = self.next_plan.max(1);
     }
 
-    /// `None` for a removed node.
+    /// Returns a member, or `None` if the node is unknown or removed.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members
             .get(&node)
@@ -289,19 +293,17 @@ impl State {
     /// Whether the node was removed. An id that this state has not issued yet is not, because the
     /// state may be stale.
     pub fn is_gone(&self, node: NodeId) -> bool {
-        self.members
-            .get(&node)
-            .map_or(node.0 < self.next_node, |member| {
-                member.state == MemberState::Removed
-            })
+        match self.members.get(&node) {
+            Some(member) => member.state == MemberState::Removed,
+            None => node.0 < self.next_node,
+        }
     }
 
-    pub(super) fn known(&mut self, node: NodeId) -> Result<&mut Member, Refused> {
-        let there = self.member(node).is_some();
-        self.members
-            .get_mut(&node)
-            .filter(|_| there)
-            .ok_or_else(|| not_there(node))
+    pub(super) fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, Refused> {
+        match self.members.get_mut(&node) {
+            Some(member) if member.state != MemberState::Removed => Ok(member),
+            Some(_) | None => Err(machine_not_found(node)),
+        }
     }
 
     pub(super) fn invite(
@@ -311,7 +313,9 @@ impl State {
         expires_ms: u64,
         replaces: Option<NodeId>,
     ) -> Result<Applied, Refused> {
-        replaces.map_or(Ok(()), |old| self.known(old).map(|_known| ()))?;
+        if let Some(old) = replaces {
+            self.member_mut(old)?;
+        }
         let ttl_ms = expires_ms.saturating_sub(made_ms);
         if ttl_ms == 0 || ttl_ms > time::millis(INVITE_TTL_MAX) {
             let range = format!("at most {} h", INVITE_TTL_MAX.as_secs() / 3600);
@@ -322,6 +326,7 @@ impl State {
             }
             .into());
         }
+
         self.invites.retain(|_, invite| invite.expires_ms > made_ms);
         if self.invites.values().any(|invite| invite.hash == hash) {
             return Err(Refused::Taken {
@@ -335,6 +340,7 @@ impl State {
                 max: INVITES_MAX,
             });
         }
+
         let id = self.next_invite;
         self.next_invite = self.next_invite.saturating_add(1);
         self.invites.insert(
@@ -372,6 +378,7 @@ impl State {
             release,
             at_ms,
         } = admission;
+
         let found = self
             .invites
             .iter()
@@ -379,9 +386,11 @@ impl State {
         let (id, invite) = found
             .map(|(id, invite)| (*id, invite))
             .ok_or(Refused::NotInvited)?;
+
+        // A used invite serves only retries of the node that it admitted.
         if let Some(used) = invite.used_by {
-            let same = used.key == key && self.member(used.node).is_some();
-            return if same {
+            let is_retry = used.key == key && self.member(used.node).is_some();
+            return if is_retry {
                 self.admit_again(used.node, addresses)
             } else {
                 Err(Refused::NotInvited)
@@ -390,28 +399,30 @@ impl State {
         if at_ms >= invite.expires_ms {
             return Err(Refused::NotInvited);
         }
+
         // This key was already admitted by another invite. If that node has finished joining, the
         // caller is a copy of it.
-        let mut living = self
+        let mut current = self
             .members
             .iter()
             .filter(|(_, member)| member.state != MemberState::Removed);
-        if let Some((node, known)) = living.clone().find(|(_, member)| member.key == Some(key)) {
-            let comes = known.state == MemberState::Joining;
-            return if comes {
+        if let Some((node, known)) = current.clone().find(|(_, member)| member.key == Some(key)) {
+            let is_joining = known.state == MemberState::Joining;
+            return if is_joining {
                 Ok(Applied::AdmittedBefore(*node))
             } else {
                 Err(Refused::NotInvited)
             };
         }
-        if living.clone().count() >= NODES_MAX || self.next_node == u64::MAX {
+
+        if current.clone().count() >= NODES_MAX || self.next_node == u64::MAX {
             return Err(Refused::Full {
                 what: "nodes",
                 max: NODES_MAX,
             });
         }
         check_node_name(&name)?;
-        if living.any(|(_, member)| member.name == name) {
+        if current.any(|(_, member)| member.name == name) {
             return Err(Refused::Taken {
                 what: "machine",
                 name,
@@ -419,8 +430,9 @@ impl State {
         }
         check_name(&zone)?;
         check_weight(weight)?;
-        check_places(&addresses, url.as_deref(), &release)?;
+        check_announced_fields(&addresses, url.as_deref(), &release)?;
         self.check_release(&release)?;
+
         let node = NodeId(self.next_node);
         self.next_node += 1;
         let mut replaces = None;
@@ -428,6 +440,7 @@ impl State {
             invite.used_by = Some(Used { node, key });
             replaces = invite.replaces;
         }
+
         let state = MemberState::Joining;
         let reason = format!("admitted with invite {id}");
         let admitted_ms = at_ms;
@@ -447,25 +460,26 @@ impl State {
             drain: None,
         };
         self.members.insert(node, member);
-        self.bury();
+        self.drop_old_tombstones();
         Ok(Applied::Admitted(node))
     }
 
-    /// The first response was lost, or the node was unreachable at the addresses that it gave.
+    /// Handles the retry of an admitted node. Its first response was lost, or it was unreachable at
+    /// the addresses that it gave.
     fn admit_again(&mut self, node: NodeId, addresses: Vec<String>) -> Result<Applied, Refused> {
-        let again = Ok(Applied::AdmittedBefore(node));
-        check_places(&addresses, None, "")?;
-        match self.known(node)? {
-            known if known.state == MemberState::Joining && known.addresses != addresses => {
-                known.addresses = addresses;
-                Ok(Applied::Admitted(node))
-            }
-            _ => again,
+        check_announced_fields(&addresses, None, "")?;
+
+        let member = self.member_mut(node)?;
+        if member.state == MemberState::Joining && member.addresses != addresses {
+            member.addresses = addresses;
+            Ok(Applied::Admitted(node))
+        } else {
+            Ok(Applied::AdmittedBefore(node))
         }
     }
 
     /// Drops the oldest tombstones beyond the limit. An unknown id is refused just the same.
-    fn bury(&mut self) {
+    fn drop_old_tombstones(&mut self) {
         let tombstones = self
             .members
             .iter()
@@ -490,7 +504,7 @@ impl State {
             release,
             name,
         } = announcement;
-        check_places(&addresses, url.as_deref(), &release)?;
+        check_announced_fields(&addresses, url.as_deref(), &release)?;
         self.check_release(&release)?;
         if let Some(name) = &name {
             check_node_name(name)?;
@@ -507,7 +521,8 @@ impl State {
                 });
             }
         }
-        let known = self.known(node)?;
+
+        let known = self.member_mut(node)?;
         let name = name.unwrap_or_else(|| known.name.clone());
         let changed = Member {
             name,
@@ -519,6 +534,7 @@ impl State {
         if *known == changed {
             return Ok(Applied::Unchanged);
         }
+
         *known = changed;
         Ok(Applied::Changed)
     }
@@ -529,9 +545,14 @@ impl State {
         zone: Option<String>,
         weight: Option<u32>,
     ) -> Result<Applied, Refused> {
-        zone.as_deref().map_or(Ok(()), check_name)?;
-        weight.map_or(Ok(()), check_weight)?;
-        let known = self.known(node)?;
+        if let Some(zone) = &zone {
+            check_name(zone)?;
+        }
+        if let Some(weight) = weight {
+            check_weight(weight)?;
+        }
+
+        let known = self.member_mut(node)?;
         let changed = Member {
             zone: zone.unwrap_or_else(|| known.zone.clone()),
             weight: weight.unwrap_or(known.weight),
@@ -540,19 +561,20 @@ impl State {
         if *known == changed {
             return Ok(Applied::Unchanged);
         }
+
         *known = changed;
         self.check_owners(node)?;
-        self.stage_where_manual();
+        self.stage_if_manual();
         Ok(Applied::Changed)
     }
 
     /// Fails if no member would own data.
     pub(super) fn check_owners(&self, without: NodeId) -> Result<(), Refused> {
-        let any = self
+        let has_owner = self
             .members
             .values()
             .any(|member| member.stays() && member.weight > 0);
-        if any {
+        if has_owner {
             Ok(())
         } else {
             Err(Refused::LastNode(without))
@@ -560,7 +582,7 @@ impl State {
     }
 }
 
-pub(super) fn not_there(node: NodeId) -> Refused {
+pub(super) fn machine_not_found(node: NodeId) -> Refused {
     Refused::NotFound {
         what: "machine",
         name: node.to_string(),
@@ -582,41 +604,50 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
 
 /// Checks only the syntax of `host:port`.
 pub fn is_address(text: &str) -> bool {
-    let good =
+    let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
-    let port = text
-        .rsplit_once(':')
-        .and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return false;
+    };
+
     text.len() <= NODE_ADDRESS_BYTES_MAX
-        && text.chars().all(good)
-        && port.is_some_and(|port| port > 0)
+        && text.chars().all(is_allowed)
+        && !host.is_empty()
+        && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 /// These texts go into configurations, logs and pages, so they may contain no control characters or
 /// markup.
-fn check_places(addresses: &[String], url: Option<&str>, release: &str) -> Result<(), Refused> {
-    let bad = |rule: String| Err(Refused::BadName(rule));
+fn check_announced_fields(
+    addresses: &[String],
+    url: Option<&str>,
+    release: &str,
+) -> Result<(), Refused> {
+    let refuse = |rule: String| Err(Refused::BadName(rule));
     if addresses.len() > NODE_ADDRESSES_MAX {
-        return bad(format!("a node has at most {NODE_ADDRESSES_MAX} addresses"));
+        return refuse(format!("a node has at most {NODE_ADDRESSES_MAX} addresses"));
     }
     if !addresses.iter().all(|address| is_address(address)) {
-        return bad(format!(
+        return refuse(format!(
             "an address of a node is host:port with at most {NODE_ADDRESS_BYTES_MAX} characters"
         ));
     }
-    let plain = |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '"' | '\'' | '`' | '\\');
+
+    let is_url_char =
+        |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '"' | '\'' | '`' | '\\');
     let is_url = |text: &str| {
         let scheme = text.starts_with("https://") || text.starts_with("http://");
-        scheme && text.len() <= NODE_URL_BYTES_MAX && text.chars().all(plain)
+        scheme && text.len() <= NODE_URL_BYTES_MAX && text.chars().all(is_url_char)
     };
     if !url.is_none_or(is_url) {
-        return bad(format!(
+        return refuse(format!(
             "the URL of a node begins with https:// and has at most {NODE_URL_BYTES_MAX} characters"
         ));
     }
-    let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
-    if release.len() > RELEASE_BYTES_MAX || !release.chars().all(named) {
-        return bad(format!(
+
+    let is_release_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
+    if release.len() > RELEASE_BYTES_MAX || !release.chars().all(is_release_char) {
+        return refuse(format!(
             "a release has at most {RELEASE_BYTES_MAX} characters of A-Z a-z 0-9 . _ - +"
         ));
     }

@@ -25,10 +25,10 @@ pub fn is_recovered_bucket(name: &str) -> bool {
 
 /// The buckets that have values on a disk, by their numbers.
 #[derive(Debug, Default)]
-pub struct StoredBuckets(BTreeMap<u32, Stored>);
+pub struct StoredBuckets(BTreeMap<u32, StoredBucket>);
 
 #[derive(Debug)]
-struct Stored {
+struct StoredBucket {
     id: BucketId,
     kind: Kind,
     /// The fields of its values, if all of them are JSON objects in strong keys.
@@ -37,11 +37,14 @@ struct Stored {
 
 impl StoredBuckets {
     pub fn add(&mut self, id: BucketId, object: &Object) {
-        let Some(kind) = apparent_kind(object).filter(|_| id.0 & (LOG_BIT | PLACED_BIT) == 0)
-        else {
+        if id.0 & (LOG_BIT | PLACED_BIT) != 0 {
+            return;
+        }
+        let Some(kind) = apparent_kind(object) else {
             return;
         };
-        let stored = self.0.entry(number_of(id)).or_insert(Stored {
+
+        let stored = self.0.entry(number_of(id)).or_insert(StoredBucket {
             id,
             kind,
             fields: Some(BTreeSet::new()),
@@ -56,24 +59,27 @@ impl StoredBuckets {
             };
         }
 
-        stored.fields = stored
-            .fields
-            .take()
-            .filter(|_| kind == Kind::Strong)
-            .and_then(|mut fields| {
-                let record: BTreeMap<String, IgnoredAny> =
-                    serde_json::from_slice(strong_value(object)?).ok()?;
-                fields.extend(record.into_keys());
-                (fields.len() <= FIELDS_MAX).then_some(fields)
-            });
+        stored.fields = match stored.fields.take() {
+            Some(fields) if kind == Kind::Strong => with_fields_of(object, fields),
+            Some(_) | None => None,
+        };
     }
+}
+
+/// Adds the fields of a strong key's value. Returns `None` if the value is no JSON object, or if
+/// there are too many fields.
+fn with_fields_of(object: &Object, mut fields: BTreeSet<String>) -> Option<BTreeSet<String>> {
+    let record: BTreeMap<String, IgnoredAny> =
+        serde_json::from_slice(strong_value(object)?).ok()?;
+    fields.extend(record.into_keys());
+    (fields.len() <= FIELDS_MAX).then_some(fields)
 }
 
 fn strong_value(object: &Object) -> Option<&[u8]> {
     Some(&cell::value(object)?.live(0)?.1.0)
 }
 
-/// `None` for an object without a value.
+/// Infers the kind of an object's bucket. Returns `None` for an object without a value.
 fn apparent_kind(object: &Object) -> Option<Kind> {
     if !cell::is_cell(object) {
         object.live(0).next()?;
@@ -120,14 +126,10 @@ impl State {
             // values.
             let strong_fields_at = |number| self.strong_fields_like(stored.0.get(&number)?);
             let is_previous_free = number > self.next_bucket;
-            let (number, kind, strong) = match strong_fields_at(number).filter(|_| is_previous_free)
-            {
-                Some(strong) => (number - 1, Kind::Map, Some(strong)),
-                None => (
-                    number,
-                    bucket.kind,
-                    strong_fields_at(number + 1).filter(|_| bucket.kind == Kind::Map),
-                ),
+            let (number, kind, strong) = match strong_fields_at(number) {
+                Some(strong) if is_previous_free => (number - 1, Kind::Map, Some(strong)),
+                _ if bucket.kind == Kind::Map => (number, Kind::Map, strong_fields_at(number + 1)),
+                _ => (number, bucket.kind, None),
             };
 
             let name = format!("{NAME_PREFIX}{number}");
@@ -149,7 +151,7 @@ impl State {
     }
 
     /// The strong fields of a known map, if they include all fields of a stored bucket.
-    fn strong_fields_like(&self, bucket: &Stored) -> Option<BTreeSet<String>> {
+    fn strong_fields_like(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let known = self.sections.schemas.values().map(|schema| &schema.strong);
         known

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::plan::Plan;
-use crate::control::members::{LayoutCommit, MemberState, not_there};
+use crate::control::members::{LayoutCommit, MemberState, machine_not_found};
 use crate::control::{Applied, Refused, State};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
@@ -44,7 +44,7 @@ pub struct Drain {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     pub reason: String,
-    /// Wall time.
+    /// When the pause began, by the wall clock.
     pub since_ms: u64,
     /// The wall time at which it ends by itself. A forgotten pause would leave the cluster
     /// weakened.
@@ -56,6 +56,7 @@ impl State {
         if seen.is_some_and(|seen| seen != self.partings) {
             return Err(Refused::Outrun);
         }
+
         let applied = match *part {
             Part::Leave { node } => self.leave(node),
             Part::Remove { node, accept_loss } => self.remove(node, accept_loss),
@@ -66,16 +67,17 @@ impl State {
     }
 
     fn leave(&mut self, node: NodeId) -> Result<Applied, Refused> {
-        let known = self.known(node)?;
+        let known = self.member_mut(node)?;
         if known.state == MemberState::Leaving {
             return Ok(Applied::Unchanged);
         }
+
         known.become_state(
             MemberState::Leaving,
             "asked to leave: it gives away what it owns",
         );
         self.check_owners(node)?;
-        self.stage_where_manual();
+        self.stage_if_manual();
         Ok(Applied::Changed)
     }
 
@@ -88,7 +90,11 @@ impl State {
         {
             return Ok(Applied::Unchanged);
         }
-        let known = self.members.get_mut(&node).ok_or_else(|| not_there(node))?;
+
+        let known = self
+            .members
+            .get_mut(&node)
+            .ok_or_else(|| machine_not_found(node))?;
         let reason = if accept_loss {
             "removed; what only it had is given up"
         } else {
@@ -96,6 +102,7 @@ impl State {
         };
         known.become_state(MemberState::Removed, reason);
         self.check_owners(node)?;
+
         if accept_loss {
             if self.layout.lists(node) {
                 self.gone.insert(node);
@@ -106,7 +113,8 @@ impl State {
                 return Err(Refused::WouldLose { node, partitions });
             }
         }
-        self.stage_where_manual();
+
+        self.stage_if_manual();
         Ok(Applied::Removed)
     }
 
@@ -126,11 +134,13 @@ impl State {
             .filter(removed)
             .copied()
             .collect();
+
+        // Simulate the loss on a copy, both before and after the plan that the removal leads to.
         let numbers = self.numbers();
         let mut trial = layout.clone();
         let mut lost: BTreeSet<PartitionId> = trial.force(&dead, &numbers).into_iter().collect();
         if trial
-            .commit(Plan::new(&trial, self.wanted()), &numbers)
+            .commit(Plan::new(&trial, self.target_candidates()), &numbers)
             .is_ok()
         {
             lost.extend(trial.force(&dead, &numbers));
@@ -140,18 +150,19 @@ impl State {
 
     /// Puts `new` in the positions of `old`, so that nothing else moves.
     fn replace(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
-        self.known(old)?;
-        let comes = self.known(new)?;
-        let fit = comes.stays() && comes.weight > 0 && old != new;
-        let candidate = comes.candidate();
-        if !fit || !self.layout.nodes.contains_key(&old) || self.layout.lists(new) {
+        self.member_mut(old)?;
+        let successor = self.member_mut(new)?;
+        let is_fit = successor.stays() && successor.weight > 0 && old != new;
+        let candidate = successor.candidate();
+        if !is_fit || !self.layout.nodes.contains_key(&old) || self.layout.lists(new) {
             return Err(Refused::Unfit { old, new });
         }
-        let put = |node: &NodeId| if *node == old { new } else { *node };
+
+        let substitute = |node: &NodeId| if *node == old { new } else { *node };
         let lists = self
             .layout
             .assignments()
-            .map(|(_, assignment)| assignment.target().owners.iter().map(put).collect())
+            .map(|(_, assignment)| assignment.target().owners.iter().map(substitute).collect())
             .collect();
         let mut nodes = self.layout.nodes.clone();
         nodes.remove(&old);
@@ -161,6 +172,7 @@ impl State {
             nodes,
             lists,
         };
+
         match self.layout_commit {
             LayoutCommit::Manual => self.stage(plan),
             LayoutCommit::Auto => {
@@ -168,43 +180,46 @@ impl State {
                 self.layout.commit(plan, &numbers)?;
             }
         }
-        self.known(old)?
+
+        self.member_mut(old)?
             .become_state(MemberState::Leaving, "another node takes its place");
         Ok(Applied::Changed)
     }
 
     /// Carries out the pending replacements that the layout allows.
-    pub(super) fn take_places(&mut self) {
-        let comes = |(new, member): (&NodeId, &super::members::Member)| {
-            member
-                .replaces
-                .filter(|_| member.stays())
-                .map(|old| (*new, old))
-        };
-        let coming: Vec<(NodeId, NodeId)> = self.members.iter().filter_map(comes).collect();
-        for (new, old) in coming {
+    pub(super) fn apply_replacements(&mut self) {
+        let mut pending: Vec<(NodeId, NodeId)> = Vec::new();
+        for (new, member) in self.members.iter() {
+            if let Some(old) = member.replaces
+                && member.stays()
+            {
+                pending.push((*new, old));
+            }
+        }
+
+        for (new, old) in pending {
             match self.replace(old, new) {
                 // An earlier change is about to finish; the next command tries again.
                 Err(Refused::Layout(_)) => continue,
                 Ok(_) => {}
                 // There is nothing to take over: the old node leaves and the new one joins
                 // normally.
-                Err(_) => self.let_go(old, new),
+                Err(_) => self.leave_without_successor(old, new),
             }
-            if let Ok(new) = self.known(new) {
+            if let Ok(new) = self.member_mut(new) {
                 new.replaces = None;
             }
         }
     }
 
     /// Lets `old` leave, if other owners remain.
-    fn let_go(&mut self, old: NodeId, new: NodeId) {
-        let others = self
+    fn leave_without_successor(&mut self, old: NodeId, new: NodeId) {
+        let has_other_owner = self
             .members
             .iter()
             .any(|(node, member)| *node != old && member.stays() && member.weight > 0);
-        if let Ok(known) = self.known(old)
-            && others
+        if let Ok(known) = self.member_mut(old)
+            && has_other_owner
             && old != new
         {
             known.become_state(MemberState::Leaving, "another node takes its place");
@@ -212,10 +227,11 @@ impl State {
     }
 
     pub(super) fn drain(&mut self, node: NodeId, drain: Option<Drain>) -> Result<Applied, Refused> {
-        drain
-            .as_ref()
-            .map_or(Ok(()), |drain| check_reason(&drain.reason))?;
-        let known = self.known(node)?;
+        if let Some(drain) = &drain {
+            check_reason(&drain.reason)?;
+        }
+
+        let known = self.member_mut(node)?;
         if known.drain == drain {
             return Ok(Applied::Unchanged);
         }
@@ -224,9 +240,10 @@ impl State {
     }
 
     pub(super) fn pause(&mut self, pause: Option<Pause>) -> Result<Applied, Refused> {
-        pause
-            .as_ref()
-            .map_or(Ok(()), |pause| check_reason(&pause.reason))?;
+        if let Some(pause) = &pause {
+            check_reason(&pause.reason)?;
+        }
+
         if self.pause == pause {
             return Ok(Applied::Unchanged);
         }
@@ -235,7 +252,7 @@ impl State {
     }
 }
 
-/// A reason is shown on one line.
+/// Checks the reason of a drain or a pause, which is shown on one line.
 fn check_reason(reason: &str) -> Result<(), Refused> {
     if reason.len() > DRAIN_REASON_BYTES_MAX || reason.chars().any(char::is_control) {
         let rule = format!(

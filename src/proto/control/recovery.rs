@@ -15,14 +15,15 @@ use ringfort_base::time;
 /// How far a recovery advances the layout version and the epochs: more than any cluster has changes
 /// of layout.
 const EPOCHS_AHEAD: u64 = 1 << 32;
-/// Numbers of nodes, tokens, invites and plans that are skipped, because the lost voters may have
-/// issued some. It is small because people read them.
-const NUMBERS_LEFT_OUT: u64 = 1000;
-/// Skipped bucket numbers. The data of a bucket that was created last is still on disk under its
-/// number.
-const BUCKETS_LEFT_OUT: u32 = 1 << 16;
-/// Log entries on disk may name sinks that only the lost voters knew.
-const SINK_IDS_LEFT_OUT: u32 = 1000;
+/// How many ids of nodes, tokens, invites and plans are skipped, because the lost voters may have
+/// issued some. The gap is small because people read these ids.
+const IDS_SKIPPED: u64 = 1000;
+/// How many bucket numbers are skipped. The data of a bucket that only the lost voters knew is
+/// still on disk under its number.
+const BUCKET_IDS_SKIPPED: u32 = 1 << 16;
+/// How many sink ids are skipped. Log entries on disk may name sinks that only the lost voters
+/// knew.
+const SINK_IDS_SKIPPED: u32 = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
@@ -39,7 +40,7 @@ pub struct Recovery {
 pub struct NextIds {
     pub bucket: u32,
     pub sink: u32,
-    /// Of nodes, tokens and invites. Later commands name them by these numbers.
+    /// The next ids of nodes, tokens and invites, by which later commands name them.
     pub numbered: [u64; 3],
 }
 
@@ -67,6 +68,7 @@ impl State {
                 known: self.generation,
             });
         }
+
         self.generation = generation;
         for (_, member) in self
             .members
@@ -78,7 +80,8 @@ impl State {
                 "lost when the control plane was recovered without it",
             );
         }
-        self.leave_out();
+        self.skip_ids();
+
         let names: Vec<String> = lost.iter().map(ToString::to_string).collect();
         let without = if names.is_empty() {
             "what the other voters have lost".to_owned()
@@ -118,21 +121,22 @@ impl State {
     /// so `adopted` is the highest layout version that the node is known to have had.
     pub fn skip_lost_ids(&mut self, adopted: u64) {
         for _ in 0..=(adopted / EPOCHS_AHEAD).saturating_sub(self.recoveries()) {
-            self.leave_out();
+            self.skip_ids();
         }
     }
 
-    fn leave_out(&mut self) {
-        self.next_node = self.next_node.saturating_add(NUMBERS_LEFT_OUT);
-        self.next_token = self.next_token.saturating_add(NUMBERS_LEFT_OUT);
-        self.next_invite = self.next_invite.saturating_add(NUMBERS_LEFT_OUT);
-        self.next_plan = self.next_plan.saturating_add(NUMBERS_LEFT_OUT);
-        self.next_bucket = self.next_bucket.saturating_add(BUCKETS_LEFT_OUT);
+    fn skip_ids(&mut self) {
+        self.next_node = self.next_node.saturating_add(IDS_SKIPPED);
+        self.next_token = self.next_token.saturating_add(IDS_SKIPPED);
+        self.next_invite = self.next_invite.saturating_add(IDS_SKIPPED);
+        self.next_plan = self.next_plan.saturating_add(IDS_SKIPPED);
+        self.next_bucket = self.next_bucket.saturating_add(BUCKET_IDS_SKIPPED);
+
         self.layout.outrun(EPOCHS_AHEAD);
         self.tasks.jump();
         self.void_fences(|_, _| true);
         if self.sections.sinks.last_id > 0 {
-            self.sections.sinks.last_id += SINK_IDS_LEFT_OUT;
+            self.sections.sinks.last_id += SINK_IDS_SKIPPED;
         }
     }
 }

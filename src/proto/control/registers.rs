@@ -1,4 +1,4 @@
-//! Strong buckets and registers within the control state: what they refuse, and the floors of
+//! Checks the definitions of strong buckets and registers, and keeps the floors of the registers'
 //! fences.
 
 use super::rejection::Reason;
@@ -19,9 +19,12 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
         ttl_ms,
         ..
     } = *definition;
+    if !kind.is_strong() {
+        return Ok(());
+    }
+
     let majority = n / 2 + 1;
     match ttl_ms {
-        _ if !kind.is_strong() => Ok(()),
         Some(_) if kind == Kind::Queue => Err(Reason::Invalid.because("ttl: a queue has none; give each job its own")),
         Some(_) => Err(Reason::Invalid.because(format!("ttl: {NO_TTL}"))),
         None if (r, w) == (majority, majority) => Ok(()),
@@ -32,7 +35,8 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
     }
 }
 
-/// Refuses all strong keys. A sink makes an exception for the kind `strong`.
+/// Refuses to send a bucket with strong keys to a sink or a second site. The caller for sinks makes
+/// an exception for the kind `strong`.
 pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     let why = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -80,8 +84,8 @@ impl State {
         self.sections.fences.floors.insert(id, floor);
     }
 
-    /// The bucket of a register's refused states, if it must change for the register to have this
-    /// definition. Changes only `layout`.
+    /// Returns the bucket of a register's refused states, if it must change for the register to
+    /// have this definition. It may start a transition in `layout`, but does not store the bucket.
     pub(super) fn refused_bucket_for(
         &self,
         register: BucketId,
@@ -105,6 +109,7 @@ impl State {
         if !self.sections.fences.floors.contains_key(&id) {
             return;
         }
+
         let fences = &mut *self.sections.fences;
         fences.first_floor = fences
             .first_floor
@@ -115,29 +120,33 @@ impl State {
 
     pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
         let id = self.buckets.get(&name).map(|bucket| bucket.id);
-        let known = id.and_then(|id| self.sections.fences.floors.get_mut(&id));
-        let known = known.ok_or(Refused::NotFound {
-            what: "bucket",
-            name,
-        })?;
-        *known = floor.max(*known).saturating_add(FENCE_JUMP);
-        id.into_iter()
-            .for_each(|id| self.tasks.lives.retire_all_of(id));
-        Ok(Applied::Changed)
+        if let Some(id) = id
+            && let Some(current) = self.sections.fences.floors.get_mut(&id)
+        {
+            *current = floor.max(*current).saturating_add(FENCE_JUMP);
+            self.tasks.lives.retire_all_of(id);
+            Ok(Applied::Changed)
+        } else {
+            Err(Refused::NotFound {
+                what: "bucket",
+                name,
+            })
+        }
     }
 
-    /// Ends all fences of the registers whose rows may have gone back, and the lives that hold ids
-    /// there.
+    /// Invalidates all fences of the registers that may have lost rows, and ends the program
+    /// sessions that hold ids in them.
     pub(super) fn void_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
         let registers = self
             .buckets
             .values()
             .filter(|bucket| bucket.definition.kind == Kind::Register);
-        for id in registers
+        let affected: Vec<_> = registers
             .filter(|bucket| may_have_lost(self, bucket))
             .map(|bucket| bucket.id)
-            .collect::<Vec<_>>()
-        {
+            .collect();
+
+        for id in affected {
             self.sections
                 .fences
                 .floors
@@ -147,13 +156,14 @@ impl State {
         }
     }
 
-    /// A node has lost its disk, and the other owners may not have all that it had.
+    /// Invalidates the fences of registers whose rows may have existed only on a node that lost its
+    /// disk.
     pub(super) fn void_fences_held_only_by(&mut self, node: NodeId) {
         self.void_fences(|state, &Bucket { numbers, .. }| {
-            state.layout.assignments().any(|(_, it)| {
-                it.is_owner(node, numbers)
-                    && it.now.is_synced(node)
-                    && !it.is_elsewhere(node, numbers)
+            state.layout.assignments().any(|(_, assignment)| {
+                assignment.is_owner(node, numbers)
+                    && assignment.now.is_synced(node)
+                    && !assignment.is_elsewhere(node, numbers)
             })
         });
     }

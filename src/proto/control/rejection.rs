@@ -1,4 +1,4 @@
-//! How most commands are refused: a reason for programs, and a sentence for people.
+//! Builds the refusal that most commands use: a reason for programs, and a sentence for people.
 
 use serde::{Deserialize, Serialize};
 

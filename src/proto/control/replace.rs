@@ -52,10 +52,15 @@ impl State {
     /// Puts the staging bucket of `restore` in the place of the replaced one, and ends the restore.
     pub(super) fn replace_bucket(&mut self, restore: &Unfinished) -> Result<Applied, Refused> {
         let is_current = self.unfinished_restore(&restore.marker).as_ref() == Some(restore);
-        let name = restore.replaced().filter(|_| is_current);
-        let name = name.ok_or_else(|| {
-            Reason::Conflict.because("the restore has changed meanwhile; try again")
-        })?;
+        let name = match restore.replaced() {
+            Some(name) if is_current => name,
+            Some(_) | None => {
+                return Err(
+                    Reason::Conflict.because("the restore has changed meanwhile; try again")
+                );
+            }
+        };
+
         let staging = staging_bucket(name);
         let (Some(old), Some(new)) = (
             self.buckets.get(name).cloned(),
@@ -77,7 +82,7 @@ impl State {
         self.remove_parts_of(old.id);
 
         if let Some(floor) = old_fence_floor {
-            // It fails only if the new bucket is no register, which has no fences.
+            // This fails only if the new bucket is not a register, and then it has no fences.
             let _no_register = self.raise_fences(name.clone(), floor);
         }
         self.copy_to_sinks(name);

@@ -21,7 +21,7 @@ use ringfort_base::limits::BUCKETS_MAX;
 
 const MARKER_PREFIX: &str = "ringfort.unfinished-restore.";
 const WHOLE: &str = "all";
-/// No name of a bucket begins so.
+/// Begins the column with the backup's time. No bucket name begins with this character.
 const OPENED_FROM: char = '=';
 
 /// One run of a restore.
@@ -38,7 +38,7 @@ pub struct Unfinished {
     pub marker: String,
     /// The latest attempt; `None` between the two commands that create the record.
     pub attempt: Option<Attempt>,
-    /// These refuse reads and writes, whether they exist yet or not.
+    /// The buckets that refuse reads and writes, whether they exist yet or not.
     pub closed: BTreeSet<String>,
     /// The time of the backup, once its definitions and its first buckets are in service.
     pub opened_from: Option<String>,
@@ -147,6 +147,7 @@ impl Unfinished {
                 number: number.parse().ok()?,
             })
         });
+
         let others = || bucket.columns.iter().skip(1);
         Self {
             marker: marker.to_owned(),
@@ -232,7 +233,7 @@ impl State {
     /// Whether the restore of a whole backup has yet to open its objects and queues.
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_of(None))
-            .is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
+            .is_some_and(|restore| !restore.closed.is_empty() && restore.opened_from.is_none())
     }
 
     pub(super) fn apply_to_restores(
@@ -283,6 +284,7 @@ impl State {
                 return Err(Obstacle::OtherRestore(name.clone()));
             }
         }
+
         let earlier = self.unfinished_restore(marker);
         let is_open = |name: &&String| {
             earlier
@@ -294,6 +296,7 @@ impl State {
             .map(|(name, _)| name)
             .filter(is_open)
             .collect();
+
         // Buckets that were created after an interruption do not keep the restore from finishing.
         if marker == marker_of(None) && !open.is_empty() && !self.is_being_restored() {
             return Err(Obstacle::NotEmpty(quoted(open)));
@@ -301,6 +304,7 @@ impl State {
         if let Some(name) = open.into_iter().find(|name| targets.contains(*name)) {
             return Err(Obstacle::Taken(name.clone()));
         }
+
         let replaced = earlier.iter().filter_map(Unfinished::replaced).count();
         let total = self
             .user_buckets()
@@ -309,8 +313,11 @@ impl State {
             .count()
             + replaced
             + targets.len();
+        if total > BUCKETS_MAX {
+            return Err(Obstacle::TooManyBuckets);
+        }
+
         match earlier {
-            _ if total > BUCKETS_MAX => Err(Obstacle::TooManyBuckets),
             Some(earlier) => Ok(Start::Again(earlier)),
             None if total == BUCKETS_MAX => Ok(Start::Unrecorded),
             None => Ok(Start::New),

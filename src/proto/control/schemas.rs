@@ -1,5 +1,5 @@
-//! What the control state knows of the fields in a bucket's values: which are strong, and which
-//! have an index.
+//! Applies the commands that change a bucket's schema: which fields of its values are strong, and
+//! which have an index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +15,9 @@ use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
 use crate::kv::{key, pointer};
 use crate::site;
 
-/// Per bucket. A read names them in a header.
+/// The most strong fields of one bucket. A read names them all in one header.
 pub const STRONG_FIELDS_MAX: usize = 16;
-/// Of a strong field or an index.
+/// The longest name of a strong field or an index.
 const NAME_CHARS_MAX: usize = 64;
 pub const NO_TTL: &str = "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
 
@@ -27,7 +27,7 @@ pub struct Schema {
     pub indexes: BTreeMap<String, index::Definition>,
 }
 
-/// Only of buckets that have a strong field or an index.
+/// The schemas of the buckets that have a strong field or an index.
 pub type Schemas = BTreeMap<BucketId, Schema>;
 
 /// Stored in the control journal: variants are appended, never reordered.
@@ -146,7 +146,10 @@ pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Opt
 }
 
 fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Result<(), Refused> {
-    why_not_strong(definition, strong).map_or(Ok(()), |why| Err(Reason::Invalid.because(why)))
+    match why_not_strong(definition, strong) {
+        Some(why) => Err(Reason::Invalid.because(why)),
+        None => Ok(()),
+    }
 }
 
 impl State {
@@ -160,11 +163,15 @@ impl State {
 
     /// The strong fields of a bucket, with the bucket that holds them.
     pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
-        let names = Some(&self.schema(bucket).strong).filter(|names| !names.is_empty())?;
+        let names = &self.schema(bucket).strong;
+        if names.is_empty() {
+            return None;
+        }
+
         Some((names, self.buckets.get(&strong_bucket(bucket))?))
     }
 
-    /// Why the records of this map take no TTL; none if they do.
+    /// Returns why the records of this map cannot have a TTL, or `None` if they can.
     pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
         let is_this = |name: &String| {
             self.buckets
@@ -172,9 +179,14 @@ impl State {
                 .is_some_and(|bucket| bucket.id == map)
         };
         let is_linked = self.sections.site.without_ttl.iter().any(is_this);
-        self.strong_fields(map)
-            .map(|_| NO_TTL)
-            .or(is_linked.then_some(site::NO_TTL))
+
+        if self.strong_fields(map).is_some() {
+            Some(NO_TTL)
+        } else if is_linked {
+            Some(site::NO_TTL)
+        } else {
+            None
+        }
     }
 
     pub fn indexes(&self) -> impl Iterator<Item = Index> {
@@ -193,6 +205,7 @@ impl State {
                 "`{bucket}` is a queue, and its indexes cannot be changed"
             )));
         }
+
         match command {
             SchemaCommand::PutMap {
                 name,
@@ -221,6 +234,7 @@ impl State {
                     return Err(Reason::NotFound
                         .because(format!("bucket `{bucket}` has no index `{name}`")));
                 }
+
                 self.sections
                     .schemas
                     .entry(id)
@@ -236,14 +250,14 @@ impl State {
     }
 
     fn user_bucket(&self, name: &str) -> Result<&Bucket, Refused> {
-        let known = self
-            .buckets
-            .get(name)
-            .filter(|_| !key::is_internal_bucket(name) && !super::restore::is_marker(name));
-        known.ok_or_else(|| Refused::NotFound {
-            what: "bucket",
-            name: name.to_owned(),
-        })
+        let is_hidden = key::is_internal_bucket(name) || super::restore::is_marker(name);
+        match self.buckets.get(name) {
+            Some(bucket) if !is_hidden => Ok(bucket),
+            Some(_) | None => Err(Refused::NotFound {
+                what: "bucket",
+                name: name.to_owned(),
+            }),
+        }
     }
 
     fn put_map(
@@ -254,20 +268,22 @@ impl State {
         partition_by: PartitionBy,
     ) -> Result<Applied, Refused> {
         check_strong_fields(&definition, &strong)?;
+
         let known = self
             .buckets
             .get(&name)
             .filter(|bucket| bucket.definition.kind == definition.kind);
-        if let Some(has) = known
+        if let Some(existing) = known
             .map(|bucket| &self.schema(bucket.id).strong)
-            .filter(|has| **has != strong)
+            .filter(|existing| **existing != strong)
         {
             let why = format!(
                 "bucket `{name}` keeps its strong fields ({}); export it into a new bucket",
-                listed(has)
+                listed(existing)
             );
             return Err(Reason::Conflict.because(why));
         }
+
         let id = partition_by.id(self.next_bucket);
         let applied = self.put_partitioned_bucket(name, definition.clone(), partition_by)?;
         if applied == Applied::Made && !strong.is_empty() {
@@ -297,8 +313,8 @@ impl State {
         );
     }
 
-    /// The bucket of a map's strong fields, as it must be when the map gets this definition.
-    /// Changes only `layout`.
+    /// Returns the bucket of a map's strong fields as it must be when the map gets this definition.
+    /// It may start a transition in `layout`, but does not store the bucket.
     pub(super) fn strong_bucket_for(
         &self,
         map: BucketId,
@@ -308,6 +324,7 @@ impl State {
         let Some((names, bucket)) = self.strong_fields(map) else {
             return Ok(None);
         };
+
         check_strong_fields(definition, names)?;
         Ok(Some((
             strong_bucket(map),
@@ -332,12 +349,14 @@ impl State {
         self.check_no_files(bucket)?;
         let schema = self.schema(*id);
         let id = *id;
+
         let invalid = |why: String| Reason::Invalid.because(why);
         if !is_name(&name) {
             return Err(Refused::BadName(format!(
                 "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
             )));
         }
+
         let path =
             pointer::of_field(&index.field).map_err(|why| invalid(format!("field: {why}")))?;
         if index.field.is_empty() || index.field.len() > NAME_BYTES_MAX || path.len() > DEPTH_MAX {
@@ -345,6 +364,7 @@ impl State {
                 "field: give a JSON pointer such as `/country`, of at most {NAME_BYTES_MAX} bytes and {DEPTH_MAX} levels"
             )));
         }
+
         if definition.kind == Kind::Register
             || path
                 .first()
@@ -360,24 +380,17 @@ impl State {
                 "bucket `{bucket}` has {INDEXES_MAX} indexes, which is the most; remove one"
             )));
         }
+
         let index = index::Definition {
             field: pointer::join(&path),
             of_type: index.of_type,
         };
-        Ok(
-            match self
-                .sections
-                .schemas
-                .entry(id)
-                .or_default()
-                .indexes
-                .insert(name, index.clone())
-            {
-                None => Applied::Made,
-                Some(old) if old == index => Applied::Unchanged,
-                Some(_) => Applied::Changed,
-            },
-        )
+        let indexes = &mut self.sections.schemas.entry(id).or_default().indexes;
+        match indexes.insert(name, index.clone()) {
+            None => Ok(Applied::Made),
+            Some(old) if old == index => Ok(Applied::Unchanged),
+            Some(_) => Ok(Applied::Changed),
+        }
     }
 }
 

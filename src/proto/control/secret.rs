@@ -5,8 +5,9 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// It is stored in the control state. Keep it out of views, the audit and backups, and add it to
-/// the bundle's scan.
+/// A secret, such as a password or a signing key.
+// It is stored in the control state. Keep it out of views, the audit and backups, and add it to the
+// bundle's scan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub struct Secret(String);

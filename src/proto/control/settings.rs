@@ -19,7 +19,8 @@ pub const SITE_NAME: &str = "site_name";
 pub const S3_URL: &str = "backup_s3_url";
 pub const S3_SECRET: &str = "backup_s3_secret";
 
-/// By key. Any value may hold a secret: an address can have a password or a signature.
+/// The values by key. Any value may hold a secret, because an address can have a password or a
+/// signature.
 pub type Settings = BTreeMap<String, Secret>;
 
 /// The new value of each key; `None` removes it.
@@ -27,11 +28,11 @@ pub type Changes = BTreeMap<String, Option<Secret>>;
 
 /// Whether these changes would send the stored password to another relay.
 pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
-    let moves = changes
+    let changes_relay = changes
         .get(MAIL_SERVER)
         .zip(settings.get(MAIL_SERVER))
         .is_some_and(|(new, old)| new.as_ref() != Some(old));
-    moves && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
+    changes_relay && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
 }
 
 impl State {
@@ -41,6 +42,7 @@ impl State {
         if drops_password(&next, &changes) {
             next.remove(MAIL_PASSWORD);
         }
+
         for (key, value) in changes {
             match value {
                 Some(value) if value.reveal().len() > VALUE_BYTES_MAX => {
@@ -51,6 +53,7 @@ impl State {
                 None => drop(next.remove(&key)),
             }
         }
+
         if next.len() > SETTINGS_MAX {
             return Err(
                 Reason::Full.because(format!("a cluster has at most {SETTINGS_MAX} settings"))
@@ -59,12 +62,14 @@ impl State {
         if next == *self.sections.settings {
             return Ok(Applied::Unchanged);
         }
+
         if self.level() >= Level::FOUR && sign_on::withdraws_rights(&self.sections.settings, &next)
         {
             let users = &self.users;
             self.sessions
                 .retain(|_, session| !users.get(&session.user).is_some_and(User::is_of_provider));
         }
+
         self.sections.settings = next.into();
         Ok(Applied::Changed)
     }

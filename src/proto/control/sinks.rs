@@ -27,11 +27,8 @@ impl State {
 
     /// The bucket that holds this bucket's log.
     pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
-        Some(
-            self.buckets
-                .get(&log_bucket(self.buckets.get(bucket)?.id))?
-                .id,
-        )
+        let log = log_bucket(self.buckets.get(bucket)?.id);
+        Some(self.buckets.get(&log)?.id)
     }
 
     /// All logs, by the id of the bucket whose changes they hold.
@@ -44,6 +41,7 @@ impl State {
                 *keep_ms = sink.definition.keep_ms.max(*keep_ms);
             }
         }
+
         let log = |(bucket, (feeds, keep_ms)): (&String, _)| {
             let sinks = Sinks::new(SinkId(self.sections.sinks.last_id), feeds);
             Some((
@@ -89,9 +87,10 @@ impl State {
                     paused: false,
                 };
                 let applied = self.apply_to_sinks(put)?;
+
                 let all = &mut self.sections.sink_authorizations;
                 let is_new = all.remove(&name) != authorization;
-                all.extend(authorization.map(|it| (name, it)));
+                all.extend(authorization.map(|authorization| (name, authorization)));
                 Ok(if is_new && applied == Applied::Unchanged {
                     Applied::Changed
                 } else {
@@ -107,6 +106,7 @@ impl State {
                     );
                     return Err(Reason::Conflict.because(why));
                 }
+
                 Ok(self.store_sink(name, Sink { paused, ..sink }))
             }
             SinkCommand::Copy { name } => {
@@ -121,18 +121,21 @@ impl State {
                     .by_name
                     .values_mut()
                     .flat_map(|sink| sink.feeds.values_mut());
-                let running =
-                    feeds.find(|it| (it.id, it.copies) == (feed, copies) && it.copied_to.is_some());
+                let running = feeds.find(|candidate| {
+                    (candidate.id, candidate.copies) == (feed, copies)
+                        && candidate.copied_to.is_some()
+                });
                 let Some(running) = running else {
                     return Ok(Applied::Unchanged);
                 };
+
                 running.copied_to = to;
                 Ok(Applied::Changed)
             }
         }
     }
 
-    /// Creates or changes a sink, also [`SITE`].
+    /// Creates or changes a sink, which may be the internal sink [`SITE`].
     pub(super) fn put_sink(
         &mut self,
         name: String,
@@ -157,9 +160,10 @@ impl State {
         if !(1..=BUCKETS_MAX).contains(&buckets.len()) {
             return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
+
         if let Some(missing) = buckets
             .iter()
-            .find(|it| !self.visible_buckets().any(|(name, _)| name == *it))
+            .find(|bucket| !self.visible_buckets().any(|(name, _)| name == *bucket))
         {
             return Err(Refused::NotFound {
                 what: "bucket",
@@ -176,16 +180,20 @@ impl State {
                 super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
             }
         }
-        // Nobody must obtain the credential by pointing the sink at a server of their own.
+
+        // Drop the credential if the server changes, so that nobody can obtain it by pointing the
+        // sink at their own server.
         if known
             .as_ref()
             .is_some_and(|known| known.definition.public_to() != definition.public_to())
         {
             self.sections.sink_authorizations.remove(&name);
         }
-        let (mut feeds, paused, old_secret) = known.map_or((BTreeMap::new(), paused, None), |it| {
-            (it.feeds, it.paused, it.secret)
-        });
+
+        let (mut feeds, paused, old_secret) = match known {
+            Some(known) => (known.feeds, known.paused, known.secret),
+            None => (BTreeMap::new(), paused, None),
+        };
         feeds.retain(|bucket, _| buckets.contains(bucket));
         for bucket in buckets {
             feeds.entry(bucket.clone()).or_insert_with(|| {
@@ -197,9 +205,12 @@ impl State {
                 }
             });
         }
-        let secret = secret
-            .or(old_secret)
-            .filter(|_| definition.http_url().is_some());
+
+        let secret = if definition.http_url().is_some() {
+            secret.or(old_secret)
+        } else {
+            None
+        };
         Ok(self.store_sink(
             name,
             Sink {
@@ -215,32 +226,32 @@ impl State {
         let ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
         let old = self.sections.sinks.by_name.insert(name, sink.clone());
         if old.as_ref().map(ids) != Some(ids(&sink)) {
-            self.fit_logs();
+            self.reconcile_logs();
         }
-        old.map_or(Applied::Made, |old| {
-            if old == sink {
-                Applied::Unchanged
-            } else {
-                Applied::Changed
-            }
-        })
+
+        match old {
+            None => Applied::Made,
+            Some(old) if old == sink => Applied::Unchanged,
+            Some(_) => Applied::Changed,
+        }
     }
 
     pub(super) fn remove_sink(&mut self, name: &str) -> Result<Applied, Refused> {
         self.sink(name)?;
+
         self.sections.sinks.by_name.remove(name);
         self.sections.sink_authorizations.remove(name);
-        self.fit_logs();
+        self.reconcile_logs();
         Ok(Applied::Removed)
     }
 
     /// Adds and removes logs, and restarts every write in flight so that it sees the current sinks.
-    fn fit_logs(&mut self) {
-        for (name, bucket) in self
+    fn reconcile_logs(&mut self) {
+        let buckets: Vec<_> = self
             .user_buckets()
-            .map(|(name, it)| (name.clone(), it.clone()))
-            .collect::<Vec<_>>()
-        {
+            .map(|(name, bucket)| (name.clone(), bucket.clone()))
+            .collect();
+        for (name, bucket) in buckets {
             let log = log_bucket(bucket.id);
             if self.sinks_of(&name).next().is_none() {
                 self.buckets.remove(&log);
@@ -251,6 +262,7 @@ impl State {
                 self.buckets.insert(log, log_like(id, &bucket));
             }
         }
+
         self.layout.raise_epochs();
     }
 
@@ -259,17 +271,18 @@ impl State {
         if self.sinks_of(bucket).next().is_none() {
             return;
         }
+
         self.sections
             .sinks
             .by_name
             .values_mut()
             .filter_map(|sink| sink.feeds.get_mut(bucket))
             .for_each(start_copy);
-        self.fit_logs();
+        self.reconcile_logs();
     }
 
-    /// A log has the owners and quorums of its bucket.
-    pub(super) fn let_log_follow(&mut self, name: &str) {
+    /// Gives a bucket's log the current owners and quorums of that bucket.
+    pub(super) fn sync_log_definition(&mut self, name: &str) {
         if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
             self.buckets
                 .insert(log_bucket(bucket.id), log_like(id, &bucket));
@@ -288,16 +301,19 @@ impl State {
     /// Refuses to remove a bucket with a sink, because its undelivered changes would go with it.
     pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
+
         // The next attempt of an interrupted restore removes its buckets, and restores their sinks
         // again.
         if self
             .unfinished_restores()
             .any(|restore| restore.closed.contains(bucket))
         {
-            return sinks
-                .iter()
-                .try_for_each(|sink| self.detach_closed_bucket(sink, bucket).map(drop));
+            for sink in &sinks {
+                self.detach_closed_bucket(sink, bucket)?;
+            }
+            return Ok(());
         }
+
         match sinks.first().map(String::as_str) {
             None => Ok(()),
             Some(SITE) => Err(format!(
@@ -310,7 +326,8 @@ impl State {
         .map_err(|why| Reason::Conflict.because(why))
     }
 
-    /// The sink's other buckets may be open and have changes that exist nowhere else.
+    /// Removes only this bucket from a sink, because the sink's other buckets may be open and have
+    /// changes that exist nowhere else.
     fn detach_closed_bucket(&mut self, name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(name)?.clone();
         sink.feeds.remove(bucket);

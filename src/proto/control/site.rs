@@ -19,7 +19,7 @@ impl State {
         self.sections.site.link.as_ref()
     }
 
-    /// The invite for a second site, unless it has expired or its maker has lost access.
+    /// Returns the invite for a second site, unless it has expired or its creator has lost access.
     pub fn open_site_invite(&self, now_ms: u64) -> Option<&Invite> {
         let invite = self.sections.site.invite.as_ref();
         invite.filter(|invite| now_ms < invite.expires_ms && !is_site_invite_revoked(self, now_ms))
@@ -46,7 +46,8 @@ impl State {
                         Reason::Conflict.because("this invite is used or replaced; make another")
                     );
                 }
-                // On a copy, because a late step may still refuse.
+
+                // Change a copy, because a later step may still refuse the command.
                 let mut next = self.clone();
                 next.link_site(*link, theirs, is_new_there)?;
                 *self = next;
@@ -86,6 +87,7 @@ impl State {
             return Err(Reason::Invalid
                 .because("this cluster made the invite; run the line on the other cluster"));
         }
+
         match self.site_link().filter(|link| link.other != other) {
             Some(link) => Err(Reason::Conflict.because(format!(
                 "there is a link to site {} already, and two sites are the most; if that site is gone, run `ringfort site \
@@ -107,22 +109,26 @@ impl State {
                     format!("`{}` is no bucket name", name.escape_debug()),
                 ));
             }
-            self.buckets.get(name).map_or(Ok(()), |bucket| {
-                super::registers::check_may_be_sent(name, bucket.definition.kind)
-            })?;
+            if let Some(bucket) = self.buckets.get(name) {
+                super::registers::check_may_be_sent(name, bucket.definition.kind)?;
+            }
         }
+
         let mut mirrors = self
             .sections
             .sources
             .iter()
             .filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirror = mirrors.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
-        if let Some((name, source)) = mirror.filter(|_| terms.direction.receives()) {
+        if let Some((name, source)) = mirror
+            && terms.direction.receives()
+        {
             let bucket = &source.definition.bucket;
             return Err(Reason::Conflict.because(format!(
                 "only source `{name}` writes bucket `{bucket}`, so its site can only send it"
             )));
         }
+
         // Either change would drop changes that are still to be sent.
         let shrinks = |old: &Terms| {
             old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets)
@@ -148,7 +154,7 @@ impl State {
             && self
                 .buckets
                 .get(bucket)
-                .is_none_or(|it| it.definition.kind == Kind::Lww)
+                .is_none_or(|existing| existing.definition.kind == Kind::Lww)
     }
 
     /// The maps that these terms add to the link.
@@ -162,8 +168,9 @@ impl State {
                 .is_none_or(|link| !link.terms.buckets.contains(*name))
         };
         let is_map = |name: &&String| {
-            let here = self.buckets.get(*name).map(|bucket| &bucket.definition);
-            here.or(theirs.get(*name))
+            let local = self.buckets.get(*name).map(|bucket| &bucket.definition);
+            local
+                .or(theirs.get(*name))
                 .is_some_and(|definition| definition.kind == Kind::Map)
         };
         terms
@@ -184,10 +191,11 @@ impl State {
         self.check_not_copy()?;
         self.check_other_site(link.other)?;
         self.check_terms(&link.terms)?;
+
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             for name in self.newly_linked_maps(&link.terms, &theirs) {
-                let here = self.buckets.get(&name).map(|bucket| &bucket.definition);
-                if here
+                let local = self.buckets.get(&name).map(|bucket| &bucket.definition);
+                if local
                     .into_iter()
                     .chain(theirs.get(&name))
                     .any(|definition| definition.ttl_ms.is_some())
@@ -201,10 +209,12 @@ impl State {
                 self.sections.site.without_ttl.insert(name);
             }
         }
+
+        // Both sites need each bucket with the same kind. A missing one is created from theirs.
         for name in &link.terms.buckets {
-            theirs.get(name).map_or(Ok(()), |definition| {
-                super::registers::check_may_be_sent(name, definition.kind)
-            })?;
+            if let Some(definition) = theirs.get(name) {
+                super::registers::check_may_be_sent(name, definition.kind)?;
+            }
             match (
                 self.buckets.get(name).map(|bucket| bucket.definition.kind),
                 theirs.remove(name),
@@ -224,6 +234,7 @@ impl State {
                 (Some(_), _) => {}
             }
         }
+
         if link.terms.direction.sends() {
             let definition = sink::Definition {
                 keep_ms: 0,
@@ -243,6 +254,7 @@ impl State {
                 })?;
             }
         }
+
         if link.dial().is_none() {
             self.sections.site.clock_offset_ms = 0;
         }
@@ -264,6 +276,7 @@ impl State {
         let is_linked = self
             .site_link()
             .is_some_and(|link| link.terms.buckets.contains(name));
+
         if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_none && is_linked {
             return Err(Reason::Conflict.because(format!(
                 "bucket `{name}` is linked to the second site; {NO_TTL}"
@@ -285,7 +298,8 @@ impl State {
         Ok(())
     }
 
-    /// A mirror would undo what the other site writes.
+    /// Refuses a mirror on a bucket that this site receives, because the mirror would undo the
+    /// other site's writes.
     pub(super) fn check_not_received(&self, bucket: &str) -> Result<(), Refused> {
         if self
             .site_link()

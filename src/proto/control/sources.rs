@@ -8,7 +8,7 @@ use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{Put, Source, SourceCommand};
 use crate::tasks::state::{Change, Task, TaskCommand};
 
-/// Each keeps its last runs in the control state, which every node holds whole.
+/// Each source keeps its last runs in the control state, which every node holds in memory.
 const SOURCES_MAX: usize = 100;
 
 impl State {
@@ -54,6 +54,7 @@ impl State {
                     return Err(Reason::Conflict
                         .because(format!("source `{name}` does not hold this file back")));
                 }
+
                 self.tasks.queue_run(&name, at_ms)?;
                 source.memory.approved = source.memory.held.take();
                 self.sections.sources.insert(name, source.into());
@@ -78,6 +79,7 @@ impl State {
             paused,
             at_ms,
         } = put;
+
         let known = self
             .sections
             .sources
@@ -93,12 +95,14 @@ impl State {
                 "there are {SOURCES_MAX} sources already; remove one first"
             )));
         }
+
         self.check_takes_values(&definition.bucket)?;
         self.check_no_files(&definition.bucket)?;
         if self.level() >= Level::FOUR {
             self.check_no_objects(&definition.bucket)?;
         }
         self.check_target(&name, &definition)?;
+
         let put_task = TaskCommand::Put {
             name: name.clone(),
             definition: Box::new(task),
@@ -111,6 +115,7 @@ impl State {
             None if paused => drop(self.tasks.apply(Change::Pause.of(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
+
         let mut source = known
             .clone()
             .unwrap_or_else(|| Source::new(definition.clone()));
@@ -130,6 +135,7 @@ impl State {
         if is_mirror {
             self.check_not_received(bucket)?;
         }
+
         let mut others = self.sources_of(bucket).filter(|(other, _)| *other != name);
         if let Some((other, _)) = others.find(|(_, mode)| is_mirror || *mode == Mode::Mirror) {
             let why = format!(
@@ -137,6 +143,7 @@ impl State {
             );
             return Err(Reason::Conflict.because(why));
         }
+
         if is_mirror
             && self
                 .buckets
@@ -157,7 +164,8 @@ impl State {
         all.map(|(name, source)| (name, source.definition.mode))
     }
 
-    /// Only the commands of a source define or remove its task.
+    /// Refuses to define or remove the task of a source, which only the source's own commands may
+    /// do.
     pub(super) fn check_not_of_source(&self, command: &TaskCommand) -> Result<(), Refused> {
         match command {
             TaskCommand::Put { name, .. } | TaskCommand::Remove { name }
@@ -187,11 +195,13 @@ impl State {
         }
     }
 
-    /// The source's next run would only create the bucket again.
+    /// Refuses to remove a bucket that a source fills, because its next run would create the bucket
+    /// again.
     pub(super) fn check_no_source_fills(&self, bucket: &str) -> Result<(), Refused> {
         let Some((source, _)) = self.sources_of(bucket).next() else {
             return Ok(());
         };
+
         // The next attempt of an interrupted restore empties its buckets by removing them.
         if self
             .unfinished_restores()

@@ -1,4 +1,5 @@
-//! Tasks within the control state: their first use, and their ledger's bucket.
+//! Applies the commands of tasks. The first task creates the ledger's bucket, and the removal of
+//! the last task removes it.
 
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::Definition;
@@ -22,8 +23,10 @@ impl State {
             tasks.fence_floor = self.fence_floor();
             tasks.revision = self.recoveries() * FENCE_JUMP;
         }
+
         let applied = tasks.apply(command)?;
         self.tasks = tasks.into();
+
         if applied == Applied::Made && !self.buckets.contains_key(ledger::BUCKET) {
             self.add_bucket(
                 ledger::BUCKET.to_owned(),

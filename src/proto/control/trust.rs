@@ -1,5 +1,5 @@
-//! Which key each member has, and the replacement of the cluster's authority (ADR 41). No private
-//! key enters this state.
+//! Records each member's public key, and the replacement of the cluster's certificate authority
+//! (ADR 41). No private key enters this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +13,17 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// Vouchers that a node shows. It needs more than one only for a member that missed its admitter's
-/// admission too.
+/// The most vouchers that a node presents. It needs more than one only for a peer that has also
+/// missed the admission of the node that admitted it.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
-    /// Public keys. A pin never changes.
+    /// The public key of each node. A pin never changes.
     pub pins: BTreeMap<NodeId, Vec<u8>>,
-    /// All members were pinned at some time. Since then the authority's signature alone admits
-    /// nobody.
+    /// Set once all members are pinned. From then on the authority's signature alone admits nobody.
     pub is_enforced: bool,
-    /// The last one.
+    /// The latest replacement of the authority, which may be finished.
     pub replacement: Option<Replacement>,
 }
 
@@ -37,16 +36,17 @@ pub struct Replacement {
     pub done: BTreeSet<NodeId>,
 }
 
-/// Stored: variants are appended, never reordered.
+/// A step in the replacement of the authority. It is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// Gets the new authority, and trusts both.
+    /// Each member receives the new authority, and trusts both.
     Prepare,
-    /// Shows certificates of the new one.
+    /// Each member presents certificates of the new authority.
     Switch,
-    /// Stops trusting the old one.
+    /// Each member stops trusting the old authority.
     Finish,
-    /// Forgets the new one.
+    /// Each member forgets the new authority.
     Cancel,
 }
 
@@ -128,20 +128,22 @@ impl State {
         if !is_enforced {
             return true;
         }
-        let mut below = None;
+
+        let mut previous = None;
         for voucher in vouchers.iter().take(VOUCHERS_MAX) {
-            let (subject, its_key) = voucher.subject();
-            let is_linked = match below.replace(voucher) {
-                None => (subject, its_key) == (node, key),
-                Some(below) => {
+            let (subject, subject_key) = voucher.subject();
+            let is_linked = match previous.replace(voucher) {
+                None => (subject, subject_key) == (node, key),
+                Some(previous) => {
                     !self.is_gone(subject)
                         && !pins.contains_key(&subject)
-                        && below.is_signed_by(its_key)
+                        && previous.is_signed_by(subject_key)
                 }
             };
             if !is_linked {
                 return false;
             }
+
             if pins
                 .iter()
                 .any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin))
@@ -152,10 +154,10 @@ impl State {
         false
     }
 
-    fn names_of_members(&self, is_wanted: impl Fn(&NodeId) -> bool) -> Vec<String> {
+    fn names_of_members(&self, is_included: impl Fn(&NodeId) -> bool) -> Vec<String> {
         self.members
             .keys()
-            .filter(|node| is_wanted(node))
+            .filter(|node| is_included(node))
             .filter_map(|node| Some(self.member(*node)?.name.clone()))
             .collect()
     }
@@ -171,7 +173,7 @@ impl State {
                 .trust
                 .replacement
                 .as_ref()
-                .is_some_and(|it| !it.done.contains(node))
+                .is_some_and(|replacement| !replacement.done.contains(node))
         })
     }
 
@@ -189,17 +191,24 @@ impl State {
             .trust
             .replacement
             .as_ref()
-            .is_none_or(|it| it.step != Step::Switch || it.authority == authority)
+            .is_none_or(|replacement| {
+                replacement.step != Step::Switch || replacement.authority == authority
+            })
     }
 
     /// Whether this step may begin, or has begun.
     pub fn check_step(&self, step: Step) -> Result<(), Refused> {
         let refuse = |why: &str| Err(Reason::Conflict.because(why));
-        let last = self.sections.trust.replacement.as_ref().map(|it| it.step);
+        let last = self
+            .sections
+            .trust
+            .replacement
+            .as_ref()
+            .map(|replacement| replacement.step);
         let (behind, what) = match (last, step) {
             _ if last == Some(step) => return Ok(()),
             (Some(Step::Prepare), Step::Cancel) => return Ok(()),
-            // The new key must reach only machines that have proved who they are.
+            // The new authority's key must reach only machines whose own key is pinned.
             (_, Step::Prepare)
                 if !self.sections.trust.is_enforced && !self.unpinned().is_empty() =>
             {
@@ -224,27 +233,29 @@ impl State {
                 return refuse("no replacement is open; `ringfort ca prepare` begins one");
             }
         };
-        behind.first().map_or(Ok(()), |name| {
-            refuse(&format!(
+
+        match behind.first() {
+            Some(name) => refuse(&format!(
                 "{name} has yet to {what}; start or remove it if it is down"
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn apply_to_trust(&mut self, command: TrustCommand) -> Result<Applied, Refused> {
         match command {
             TrustCommand::Pin { node, key } => {
-                self.known(node)?;
-                if *self
+                self.member_mut(node)?;
+                let pin = self
                     .sections
                     .trust
                     .pins
                     .entry(node)
-                    .or_insert_with(|| key.clone())
-                    != key
-                {
+                    .or_insert_with(|| key.clone());
+                if *pin != key {
                     return Err(Reason::Conflict.because(format!("machine {node} has another key")));
                 }
+
                 self.sections
                     .trust
                     .pins
@@ -263,12 +274,16 @@ impl State {
                     .trust
                     .replacement
                     .as_mut()
-                    .filter(|it| (it.authority, it.step) == (authority, step));
-                Ok(if open.is_some_and(|it| it.done.insert(node)) {
-                    Applied::Changed
-                } else {
-                    Applied::Unchanged
-                })
+                    .filter(|replacement| {
+                        (replacement.authority, replacement.step) == (authority, step)
+                    });
+                Ok(
+                    if open.is_some_and(|replacement| replacement.done.insert(node)) {
+                        Applied::Changed
+                    } else {
+                        Applied::Unchanged
+                    },
+                )
             }
         }
     }
@@ -283,10 +298,12 @@ impl State {
             }
             Some(_) | None => {}
         }
+
         if step == Step::Switch {
-            // They name the old authority.
+            // Unused invites name the old authority, so they can no longer admit a node.
             self.invites.retain(|_, invite| invite.used_by.is_some());
         }
+
         self.sections.trust.is_enforced = true;
         self.sections.trust.replacement = Some(Replacement {
             authority,

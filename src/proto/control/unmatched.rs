@@ -43,6 +43,7 @@ impl State {
         let lacks = |need: Need, what: &str| {
             (!need.met_by(scopes)).then(|| format!("`{area}` opens nothing without {what}"))
         };
+
         match area.subject() {
             Subject::Bucket(name) if !self.buckets.contains_key(name) => {
                 let other = ["document", "sink"].into_iter().find(|word| name.trim_end_matches('s') == *word);

@@ -51,7 +51,7 @@ pub struct Rollout {
     pub file_before: Option<ReleaseFile>,
     /// This rollout is itself a rollback, which cannot be rolled back.
     pub is_back: bool,
-    /// Wall time.
+    /// When the rollout began, by the wall clock.
     pub begun_ms: u64,
     pub stage: Stage,
     pub machines: BTreeMap<NodeId, Progress>,
@@ -77,17 +77,17 @@ pub enum Stage {
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Progress {
-    /// It has the release and can run it.
+    /// The machine has the release and can run it.
     Ready,
-    /// It restarts, or is on probation.
+    /// The machine is restarting, or is on probation.
     Away,
     Updated {
-        /// How long it did not answer.
+        /// How long the machine did not respond.
         away_ms: u64,
-        /// Requests that it has answered with an error since.
+        /// How many requests it has failed since its restart.
         failed: u64,
     },
-    /// It runs the previous release.
+    /// The machine runs the previous release.
     Failed { reason: String },
 }
 
@@ -127,7 +127,7 @@ pub struct Local<'a> {
     pub has_release: bool,
     /// Why this machine gave up the release.
     pub refused: Option<&'a str>,
-    /// It serves, and has all the data that it should have.
+    /// The machine serves, and has all the data that it should have.
     pub is_well: bool,
     /// All other machines are up and healthy.
     pub others_are_well: bool,
@@ -135,7 +135,7 @@ pub struct Local<'a> {
     pub down: &'a BTreeSet<NodeId>,
     /// Every other machine is either up or in `down`.
     pub nobody_restarts: bool,
-    /// It still has the previous release.
+    /// The machine still has the previous release.
     pub has_previous: bool,
 }
 
@@ -167,13 +167,13 @@ impl Update {
     /// that wrongly, because it requires the rollout to name the release.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
-            let is_way_back = release
-                == if rollout.is_back {
-                    &rollout.release
-                } else {
-                    &rollout.before
-                };
-            is_way_back || (release == rollout.release && rollout.stage == Stage::Finished)
+            let rollback_target = if rollout.is_back {
+                &rollout.release
+            } else {
+                &rollout.before
+            };
+            release == rollback_target
+                || (release == rollout.release && rollout.stage == Stage::Finished)
         })
     }
 }
@@ -189,23 +189,25 @@ impl Rollout {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
         // An operator may have installed a newer release by hand.
         let is_done = !goes_back && !release::is_newer(&self.release, local.running);
+
         // Machines leave a bad release in the order of their ids. Each announces its release when
         // it is back.
         let leaves_next = || {
-            let runs_it = |(id, member): &(&NodeId, &Member)| {
+            let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
                 let is_out = local.down.contains(id)
                     || matches!(self.machines.get(id), Some(Progress::Failed { .. }));
                 member.state != MemberState::Removed && member.release == local.running && !is_out
             };
             let is_first = members
                 .iter()
-                .find(runs_it)
+                .find(runs_bad_release)
                 .is_some_and(|(id, _)| *id == node);
             is_first
                 && local.is_well
                 && local.nobody_restarts
                 && self.previous(local.running).is_some()
         };
+
         match self.machines.get(&node) {
             Some(Progress::Failed { .. }) => Action::Wait,
             Some(Progress::Updated { .. }) if is_done => match self.crash_loop(members) {
@@ -235,7 +237,7 @@ impl Rollout {
                     reason: reason.to_owned(),
                 })
             }
-            // The state would not give this machine its turn before the others are ready.
+            // In a rollback, `next_machine` would wait until the machines that are down are ready.
             Some(Progress::Ready)
                 if local.has_release
                     && self.is_back
@@ -249,10 +251,10 @@ impl Rollout {
                 }
             }
             Some(Progress::Ready) if local.has_release => {
-                let may_go = self.next_machine(members) == Some(node)
+                let may_restart = self.next_machine(members) == Some(node)
                     && local.is_well
                     && local.others_are_well;
-                if may_go {
+                if may_restart {
                     Action::Report(Progress::Away)
                 } else {
                     Action::Wait
@@ -278,7 +280,7 @@ impl Rollout {
     /// A machine on which the release crashed repeatedly after its test, and which runs the
     /// previous release again.
     fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let is_there = |node| {
+        let is_member = |node| {
             members
                 .get(node)
                 .is_some_and(|member| member.state != MemberState::Removed)
@@ -286,13 +288,13 @@ impl Rollout {
         let crashed = |progress: &Progress| matches!(progress, Progress::Failed { reason } if reason.contains(CRASH_LOOP));
         self.machines
             .iter()
-            .find(|(node, progress)| is_there(*node) && crashed(progress))
+            .find(|(node, progress)| is_member(*node) && crashed(progress))
             .map(|(node, _)| *node)
     }
 
     /// The first machine that is not updated, once all are ready or updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let there = || {
+        let current_members = || {
             members
                 .iter()
                 .filter(|(_, member)| member.state != MemberState::Removed)
@@ -301,27 +303,35 @@ impl Rollout {
         let is_updated =
             |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
         let is_ready = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Ready));
-        if self.stage == Stage::Paused || !there().all(|node| is_updated(&node) || is_ready(&node))
+
+        if self.stage == Stage::Paused
+            || !current_members().all(|node| is_updated(&node) || is_ready(&node))
         {
             return None;
         }
-        there().find(|node| !is_updated(node))
+        current_members().find(|node| !is_updated(node))
     }
 
-    fn turn_back(&mut self, at_ms: u64) {
+    /// Turns this rollout into the rollback to the previous release.
+    fn begin_rollback(&mut self, at_ms: u64) {
         std::mem::swap(&mut self.release, &mut self.before);
         std::mem::swap(&mut self.file, &mut self.file_before);
+
         // A machine that is restarting must come back first.
         self.machines
             .retain(|_, progress| *progress == Progress::Away);
-        (self.is_back, self.begun_ms, self.stage) = (true, at_ms, Stage::Going);
+
+        self.is_back = true;
+        self.begun_ms = at_ms;
+        self.stage = Stage::Going;
     }
 
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
-        let mut there = members
+        let mut current_members = members
             .iter()
             .filter(|(_, member)| member.state != MemberState::Removed);
-        there.all(|(node, _)| matches!(self.machines.get(node), Some(Progress::Updated { .. })))
+        current_members
+            .all(|(node, _)| matches!(self.machines.get(node), Some(Progress::Updated { .. })))
     }
 }
 
@@ -351,6 +361,7 @@ impl State {
         {
             return self.offer(release, file, at_ms, waits);
         }
+
         let Some(rollout) = &mut self.update.rollout else {
             return refuse("there is no update");
         };
@@ -387,7 +398,7 @@ impl State {
             UpdateCommand::RollBack { .. } if is_finished => {
                 return refuse("the update is finished: there is no way back any more");
             }
-            UpdateCommand::RollBack { at_ms } => rollout.turn_back(at_ms),
+            UpdateCommand::RollBack { at_ms } => rollout.begin_rollback(at_ms),
             UpdateCommand::Finish if is_finished => return Ok(Applied::Unchanged),
             UpdateCommand::Finish if !is_complete => {
                 return refuse("not all machines are updated yet");
@@ -404,9 +415,10 @@ impl State {
                 {
                     return refuse("the update has gone on meanwhile");
                 }
-                let runs = matches!(progress, Progress::Updated { .. });
+
+                let is_updated = matches!(progress, Progress::Updated { .. });
                 rollout.machines.insert(node, progress);
-                if runs && release::is_newer(&rollout.release, &self.update.newest) {
+                if is_updated && release::is_newer(&rollout.release, &self.update.newest) {
                     self.update.newest.clone_from(&rollout.release);
                 }
                 if rollout.is_back && rollout.is_complete(&self.members) {
@@ -432,6 +444,7 @@ impl State {
         let Some(before) = self.check_offer(&release, file)? else {
             return Ok(Applied::Unchanged);
         };
+
         let stage = if waits { Stage::Paused } else { Stage::Going };
         let file_before = self
             .update
@@ -477,6 +490,7 @@ impl State {
                 "the update to {under_way} is not complete; go on with it or roll it back"
             )));
         }
+
         let running = members().map(|member| member.release.as_str());
         let before = running
             .max_by(|one, other| release::compare(one, other))

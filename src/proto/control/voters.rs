@@ -25,6 +25,7 @@ pub struct Candidate {
     pub leaving: bool,
 }
 
+/// The current membership of the control group.
 #[derive(Debug, Clone, Default)]
 pub struct Present {
     /// Two sets while one replaces the other.
@@ -50,8 +51,8 @@ pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> 
         .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
 }
 
-/// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says
-/// how long each member has been down, as `leader` sees it.
+/// Returns the next change towards the target group, or `None` if none is needed or possible.
+/// `down_ms` holds how long each member has been down, as `leader` sees it.
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
     down_ms: &BTreeMap<NodeId, u64>,
@@ -63,20 +64,23 @@ pub fn next_change(
         // Completes a change that its leader left unfinished.
         return Some(Change::SetVoters(voters.clone()));
     }
+
     let new = |node: &&NodeId| !voters.contains(node) && !present.learners.contains(node);
     if let Some(node) = members.keys().find(new) {
         return Some(Change::AddLearner(*node));
     }
-    let wanted = Choice {
+
+    let target = VoterSelection {
         members,
         down_ms,
         present,
         leader,
     }
-    .wanted(voters);
-    if wanted != *voters {
-        return Some(Change::SetVoters(wanted));
+    .target(voters);
+    if target != *voters {
+        return Some(Change::SetVoters(target));
     }
+
     present
         .learners
         .iter()
@@ -84,34 +88,35 @@ pub fn next_change(
         .map(|node| Change::Remove(*node))
 }
 
-struct Choice<'a> {
+struct VoterSelection<'a> {
     members: &'a BTreeMap<NodeId, Candidate>,
     down_ms: &'a BTreeMap<NodeId, u64>,
     present: &'a Present,
     leader: NodeId,
 }
 
-impl Choice<'_> {
-    fn wanted(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+impl VoterSelection<'_> {
+    fn target(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let staying = self
             .members
             .values()
             .filter(|member| !member.leaving)
             .count();
         let count = if staying < VOTERS { 1 } else { VOTERS };
-        let wanted = if voters.len() == count && count > 1 {
+        let target = if voters.len() == count && count > 1 {
             self.replace_one(voters)
         } else {
             self.choose(voters, count)
         };
+
         // A voter gets every secret, so a removed one must not wait for a successor. Without it the
         // other two survive no failure either.
         let keeps_removed =
-            wanted == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
+            target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed {
             self.choose(voters, 1)
         } else {
-            wanted
+            target
         }
     }
 
@@ -120,40 +125,42 @@ impl Choice<'_> {
     fn choose(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
         let mut order: Vec<_> = voters
             .iter()
-            .filter(|node| self.is_good(**node))
+            .filter(|node| self.is_fit(**node))
             .copied()
             .collect();
         order.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
-        let mut wanted: BTreeSet<_> = order.into_iter().take(count).collect();
-        while wanted.len() < count {
-            let Some(best) = self.best(&wanted) else {
+        let mut target: BTreeSet<_> = order.into_iter().take(count).collect();
+
+        while target.len() < count {
+            let Some(best) = self.best(&target) else {
                 return voters.clone();
             };
-            wanted.insert(best);
+            target.insert(best);
         }
-        wanted
+        target
     }
 
     /// Replaces the worst unfit voter by the best candidate.
     fn replace_one(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let bad = voters.iter().filter(|node| !self.is_good(**node));
+        let unfit = voters.iter().filter(|node| !self.is_fit(**node));
         let Some(worst) =
-            bad.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
+            unfit.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
         else {
             return voters.clone();
         };
-        let mut wanted = voters.clone();
-        wanted.remove(worst);
-        match self.best(&wanted) {
+
+        let mut target = voters.clone();
+        target.remove(worst);
+        match self.best(&target) {
             Some(best) => {
-                wanted.insert(best);
-                wanted
+                target.insert(best);
+                target
             }
             None => voters.clone(),
         }
     }
 
-    fn is_good(&self, voter: NodeId) -> bool {
+    fn is_fit(&self, voter: NodeId) -> bool {
         let stays = self
             .members
             .get(&voter)
@@ -170,17 +177,18 @@ impl Choice<'_> {
         let zones: BTreeSet<_> = beside
             .iter()
             .filter_map(|node| self.members.get(node))
-            .map(|it| &it.zone)
+            .map(|member| &member.zone)
             .collect();
-        let able = |node: &&NodeId| {
+
+        let is_ready = |node: &&NodeId| {
             self.present.caught_up.contains(node) && !self.down_ms.contains_key(node)
         };
         let candidates = self
             .members
             .iter()
-            .filter(|(node, it)| !it.leaving && !beside.contains(node) && able(node));
+            .filter(|(node, member)| !member.leaving && !beside.contains(node) && is_ready(node));
         candidates
-            .min_by_key(|(node, it)| (zones.contains(&it.zone), **node))
+            .min_by_key(|(node, member)| (zones.contains(&member.zone), **node))
             .map(|(node, _)| *node)
     }
 }

@@ -255,47 +255,47 @@ pub enum Severity {
 
 /// How long a finding must last to raise an alarm, and be absent to clear it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct AlarmDelays {
     pub raise_ms: u64,
     pub clear_ms: u64,
 }
 
 /// The properties of one code. The methods of [`Code`] explain the fields.
-struct Row {
+struct CodeProperties {
     bit: u8,
     name: &'static str,
-    says: &'static str,
+    description: &'static str,
     severity: Severity,
-    patience: Patience,
+    delays: AlarmDelays,
     follows_from: &'static [Code],
 }
 
-fn warning(bit: u8, name: &'static str, says: &'static str) -> Row {
-    let patience = Patience {
+fn warning(bit: u8, name: &'static str, description: &'static str) -> CodeProperties {
+    let delays = AlarmDelays {
         raise_ms: 0,
         clear_ms: 0,
     };
-    Row {
+    CodeProperties {
         bit,
         name,
-        says,
+        description,
         severity: Severity::Warning,
-        patience,
+        delays,
         follows_from: &[],
     }
 }
 
-fn critical(bit: u8, name: &'static str, says: &'static str) -> Row {
-    Row {
+fn critical(bit: u8, name: &'static str, description: &'static str) -> CodeProperties {
+    CodeProperties {
         severity: Severity::Critical,
-        ..warning(bit, name, says)
+        ..warning(bit, name, description)
     }
 }
 
-impl Row {
-    fn patience_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
+impl CodeProperties {
+    fn delays_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
         Self {
-            patience: Patience { raise_ms, clear_ms },
+            delays: AlarmDelays { raise_ms, clear_ms },
             ..self
         }
     }
@@ -313,20 +313,20 @@ impl Code {
         clippy::too_many_lines,
         reason = "a table, and a match so that no code lacks its row"
     )]
-    fn row(self) -> Row {
+    fn properties(self) -> CodeProperties {
         match self {
             Self::Removed => critical(
                 0,
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // Here and below, a returning node must be heard once or twice before its alarm clears.
+            // Here and below, a returning node must respond once or twice before its alarm clears.
             Self::Twin => critical(
                 1,
                 "twin",
                 "runs twice: two machines have a copy of its data",
             )
-            .patience_ms(0, 2_000),
+            .delays_ms(0, 2_000),
             Self::ControlDiverged => critical(
                 64,
                 "control_diverged",
@@ -349,14 +349,14 @@ impl Code {
             Self::IndexFailed => {
                 critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone])
             }
-            // Here and for `NoControl`: a starting node has not heard the others yet, and a change
-            // of voters or owners takes a moment.
+            // Here and for `NoControl`: a starting node has not reached the others yet, and a
+            // change of voters or owners takes a moment.
             Self::NoQuorum => critical(
                 6,
                 "no_quorum",
                 "refuses some requests: too few machines with their data are up",
             )
-            .patience_ms(1_000, 2_000)
+            .delays_ms(1_000, 2_000)
             .causes(&[
                 Self::MemberDown,
                 Self::Recovering,
@@ -368,34 +368,32 @@ impl Code {
                 "no_control",
                 "cannot change settings: too few machines are up",
             )
-            .patience_ms(1_000, 2_000)
+            .delays_ms(1_000, 2_000)
             .causes(&[Self::MemberDown, Self::Recovering]),
-            Self::CrashLoop => {
-                warning(8, "crash_loop", "fails at every start").patience_ms(0, 2_000)
-            }
+            Self::CrashLoop => warning(8, "crash_loop", "fails at every start").delays_ms(0, 2_000),
             Self::MemberVanished => warning(9, "member_vanished", "fell silent without a word")
-                .patience_ms(0, 2_000)
+                .delays_ms(0, 2_000)
                 .causes(&[Self::MemberFlaps]),
             Self::MemberDown => warning(10, "member_down", "is down")
-                .patience_ms(0, 2_000)
+                .delays_ms(0, 2_000)
                 .causes(&[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps]),
             // One burst of connections is no alarm. A real shortage recurs.
             Self::FilesUsedUp => {
                 critical(11, "files_used_up", "can open no more files or connections")
-                    .patience_ms(2_000, 30_000)
+                    .delays_ms(2_000, 30_000)
             }
-            // Judged over a minute.
+            // Measured over a minute.
             Self::ThreadsUsedUp => critical(
                 32,
                 "threads_used_up",
                 "gets no more threads from the system",
             ),
             Self::MemoryShort => {
-                warning(34, "memory_short", "is short of memory").patience_ms(0, 30_000)
+                warning(34, "memory_short", "is short of memory").delays_ms(0, 30_000)
             }
             // Brief load is no alarm. A process that waits for memory also runs late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
-                .patience_ms(5_000, 30_000)
+                .delays_ms(5_000, 30_000)
                 .causes(&[Self::MemoryShort]),
             // Counted over a minute.
             Self::AccessRefused => warning(
@@ -403,10 +401,10 @@ impl Code {
                 "access_refused",
                 "refuses requests because of their token",
             )
-            .patience_ms(0, 10_000),
+            .delays_ms(0, 10_000),
             // Counted over a minute.
             Self::RequestsRefused => warning(28, "requests_refused", "refuses many requests")
-                .patience_ms(0, 10_000)
+                .delays_ms(0, 10_000)
                 .causes(&[
                     Self::FilesGone,
                     Self::DiskFull,
@@ -426,14 +424,14 @@ impl Code {
                 "corrupt_record",
                 "found stored data that it cannot read",
             )
-            .patience_ms(0, 60_000)
+            .delays_ms(0, 60_000)
             .causes(&[Self::FilesGone]),
             Self::QuorumAtRisk => warning(
                 15,
                 "quorum_at_risk",
                 "would refuse some requests after one more failure",
             )
-            .patience_ms(1_500, 3_000)
+            .delays_ms(1_500, 3_000)
             .causes(&[
                 Self::MemberDown,
                 Self::Recovering,
@@ -442,52 +440,52 @@ impl Code {
             ]),
             Self::VoterLost => {
                 warning(16, "voter_lost", "lacks a machine that decides on settings")
-                    .patience_ms(1_500, 3_000)
+                    .delays_ms(1_500, 3_000)
                     .causes(&[Self::MemberDown, Self::Recovering])
             }
             Self::DiskForecast => {
                 warning(17, "disk_forecast", "will have no room for new data soon")
-                    .patience_ms(120_000, 600_000)
+                    .delays_ms(120_000, 600_000)
             }
             Self::SlowDisk => warning(18, "slow_disk", "has a slow disk")
-                .patience_ms(10_000, 60_000)
+                .delays_ms(10_000, 60_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             Self::IndexSlow => warning(19, "index_slow", "is held up by its index")
-                .patience_ms(0, 5_000)
+                .delays_ms(0, 5_000)
                 .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
             Self::IndexBehind => warning(
                 20,
                 "index_behind",
                 "gets writes faster than it can index them",
             )
-            .patience_ms(2_000, 10_000)
+            .delays_ms(2_000, 10_000)
             .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
             Self::TransferStuck => {
                 warning(21, "transfer_stuck", "waits for data that does not come")
-                    .patience_ms(0, 10_000)
+                    .delays_ms(0, 10_000)
                     .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
             // A jump is an alarm at once. The check for differing clocks has its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
-                .patience_ms(0, 15_000),
+                .delays_ms(0, 15_000),
             // A broken connection is restored within a second or two.
             Self::LinkBroken => warning(
                 24,
                 "link_broken",
                 "is up, and another machine cannot reach it",
             )
-            .patience_ms(5_000, 5_000),
+            .delays_ms(5_000, 5_000),
             // Counted over a minute.
             Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
-                .patience_ms(0, 10_000)
+                .delays_ms(0, 10_000)
                 .causes(&[Self::MemberFlaps]),
             Self::LinkSlow => warning(30, "link_slow", "has a slow connection")
-                .patience_ms(5_000, 15_000)
+                .delays_ms(5_000, 15_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             // Counted over a minute.
             Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
-                .patience_ms(0, 10_000)
+                .delays_ms(0, 10_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             Self::ConfigRefused => warning(
                 29,
@@ -500,7 +498,7 @@ impl Code {
                 "program_replaced",
                 "runs a program whose file was replaced or removed",
             )
-            .patience_ms(10_000, 0),
+            .delays_ms(10_000, 0),
             Self::CertificateEnds => {
                 warning(26, "certificate_ends", "has a certificate that ends soon")
             }
@@ -515,25 +513,25 @@ impl Code {
             ),
             // A task that runs every few seconds may fail once.
             Self::TaskFailing => {
-                warning(46, "task_failing", "has a task that fails").patience_ms(20_000, 0)
+                warning(46, "task_failing", "has a task that fails").delays_ms(20_000, 0)
             }
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
             // `snmpd` may be restarting.
             Self::SnmpFailing => {
-                warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0)
+                warning(48, "snmp_failing", "cannot reach its snmpd").delays_ms(60_000, 0)
             }
             Self::AuthorityStuck => warning(
                 57,
                 "authority_stuck",
                 "holds up the new certificate authority",
             )
-            .patience_ms(60_000, 0),
+            .delays_ms(60_000, 0),
             Self::SignOnFailing => {
-                warning(56, "sign_on_failing", "cannot offer single sign-on").patience_ms(60_000, 0)
+                warning(56, "sign_on_failing", "cannot offer single sign-on").delays_ms(60_000, 0)
             }
             Self::SyslogFailing => {
                 warning(55, "syslog_failing", "cannot send to its syslog server")
-                    .patience_ms(60_000, 0)
+                    .delays_ms(60_000, 0)
             }
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
@@ -542,7 +540,7 @@ impl Code {
             }
             Self::IndexFailing => {
                 warning(45, "index_failing", "cannot build its indexes on fields")
-                    .patience_ms(15_000, 0)
+                    .delays_ms(15_000, 0)
             }
             Self::FileBucketFailing => warning(
                 49,
@@ -600,7 +598,7 @@ impl Code {
                 "site_clock_skew",
                 "has another time than its second site",
             )
-            .patience_ms(0, 15_000),
+            .delays_ms(0, 15_000),
             Self::RestoreUnfinished => {
                 critical(37, "restore_unfinished", "did not finish a restore")
             }
@@ -613,18 +611,18 @@ impl Code {
             }
             // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
-                .patience_ms(0, 60_000)
+                .delays_ms(0, 60_000)
                 .causes(&[Self::DiskFull, Self::SlowDisk]),
         }
     }
 
     pub fn name(self) -> &'static str {
-        self.row().name
+        self.properties().name
     }
 
     /// A phrase to follow the node's name.
-    pub fn says(self) -> &'static str {
-        self.row().says
+    pub fn description(self) -> &'static str {
+        self.properties().description
     }
 
     /// One sentence without a full stop, about the named machine or the whole cluster.
@@ -637,7 +635,7 @@ impl Code {
             (Self::AccessRefused, _) => "Requests are refused because of their token".to_owned(),
             (Self::RequestsRefused, _) => "Many requests are refused".to_owned(),
             (Self::TaskFailing, None) => "A task fails".to_owned(),
-            (_, Some(name)) => format!("{name} {}", self.says()),
+            (_, Some(name)) => format!("{name} {}", self.description()),
             (Self::NoQuorum, None) => {
                 "Some requests are refused: too few machines with their data are up".to_owned()
             }
@@ -648,7 +646,7 @@ impl Code {
             (Self::HandoffPaused, None) => {
                 "The copying of data between machines is paused".to_owned()
             }
-            (_, None) => format!("The cluster {}", self.says()),
+            (_, None) => format!("The cluster {}", self.description()),
         }
     }
 
@@ -696,22 +694,22 @@ impl Code {
 
     /// Its bit in a [`CodeSet`]. A new code takes the next number, and no number is reused.
     fn bit(self) -> u128 {
-        1 << self.row().bit
+        1 << self.properties().bit
     }
 
     pub fn severity(self) -> Severity {
-        self.row().severity
+        self.properties().severity
     }
 
     /// A finding that was already measured over time is raised at once. A yes-or-no condition is
     /// cleared at once.
-    pub fn patience(self) -> Patience {
-        self.row().patience
+    pub fn delays(self) -> AlarmDelays {
+        self.properties().delays
     }
 
     /// Its possible causes, the likeliest first.
     pub fn follows_from(self) -> &'static [Self] {
-        self.row().follows_from
+        self.properties().follows_from
     }
 }
 

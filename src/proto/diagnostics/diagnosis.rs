@@ -10,7 +10,7 @@ use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 
-/// Variants are appended, never reordered.
+/// A diagnostic request to another node. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisRequest {
     /// Summaries of the crash reports that the node keeps, its own and other nodes'.
@@ -72,7 +72,7 @@ pub enum DiagnosisRequest {
     Ask(Question),
 }
 
-/// What [`DiagnosisResponse::Json`] answers. Variants are appended, never reordered.
+/// A request whose response is [`DiagnosisResponse::Json`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
     Refusals,
@@ -172,7 +172,7 @@ pub struct LinesFound {
     pub last: Option<Key>,
 }
 
-/// Variants are appended, never reordered.
+/// The response to a [`DiagnosisRequest`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisResponse {
     /// One JSON summary for each report.

@@ -40,7 +40,7 @@ pub enum Direction {
     Backward,
 }
 
-/// The most important comes first.
+/// The level of a log line. The most important comes first.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
@@ -106,7 +106,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// Orders lines of all nodes.
+/// The position of a log line in the order of the lines of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
     pub stamp: Stamp,

@@ -48,23 +48,23 @@ impl Stamp {
 
     /// Advances to a received stamp, unless it is so far ahead that its clock must be wrong.
     #[must_use]
-    pub fn hear(self, heard: Self, wall_ms: u64) -> Self {
-        if heard.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {
+    pub fn hear(self, received: Self, wall_ms: u64) -> Self {
+        if received.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {
             self
         } else {
-            self.max(heard)
+            self.max(received)
         }
     }
 
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.len() == 16
+        let is_valid = text.len() == 16
             && text
                 .bytes()
                 .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
-        digits
-            .then(|| u64::from_str_radix(text, 16).ok())
-            .flatten()
-            .map(Self)
+        if !is_valid {
+            return None;
+        }
+        u64::from_str_radix(text, 16).ok().map(Self)
     }
 }
 

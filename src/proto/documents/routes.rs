@@ -11,11 +11,11 @@ use serde_json::value::RawValue;
 
 use crate::access::rights::Area;
 
-/// The name of its document.
+/// The name of the document that holds the routing table.
 pub const NAME: &str = "routes";
-/// Bytes of a table without white space. It travels in one control command.
+/// The largest table, without white space. It must fit into one control command.
 pub const TABLE_BYTES_MAX: usize = 240 * 1024;
-/// Bytes of a table as it is sent.
+/// The largest table as a client sends it.
 pub const SENT_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
 
@@ -38,7 +38,7 @@ pub struct Table {
     pub rules: Vec<Rule>,
     exact: BTreeMap<Vec<u8>, usize>,
     prefixes: BTreeMap<Vec<u8>, usize>,
-    /// The lengths that prefixes have.
+    /// The distinct lengths of the prefixes.
     lengths: BTreeSet<usize>,
 }
 
@@ -56,6 +56,7 @@ impl Table {
         let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
         let sent: RoutingTable<'_> =
             serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
+
         let mut table = Self::default();
         for (at, raw) in sent.rules.into_iter().enumerate() {
             let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {
@@ -90,7 +91,9 @@ impl Table {
 
         let start = rule.start();
         let is_prefix = start.len() < rule.path.len();
-        self.lengths.extend(is_prefix.then_some(start.len()));
+        if is_prefix {
+            self.lengths.insert(start.len());
+        }
         let rules = if is_prefix {
             &mut self.prefixes
         } else {
@@ -179,7 +182,7 @@ impl Rule {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }
 
-    /// Its bucket or server, for support. The rest of a URL may hold a secret.
+    /// Names the rule's bucket or server for support. The rest of a URL may hold a secret.
     pub fn public_target(&self) -> String {
         if let Some(bucket) = self.bucket() {
             return format!("bucket `{bucket}`");
@@ -188,7 +191,7 @@ impl Rule {
         let server = rest
             .split(['/', '?', '#'])
             .next()
-            .and_then(|it| it.rsplit('@').next())
+            .and_then(|authority| authority.rsplit('@').next())
             .unwrap_or_default();
         crate::control::difference::private(&format!("{scheme}://{server}"))
     }
@@ -209,12 +212,14 @@ impl Rule {
                 key: [prefix.as_bytes(), rest].concat(),
             });
         }
+
         if path
             .split(|byte| b"/\\".contains(byte))
             .any(|segment| matches!(segment, b"." | b".."))
         {
             return None;
         }
+
         let mut url = self.to.trim_end_matches('/').to_owned();
         // A server may distinguish `%2F` from `/`, so escapes stay as they are.
         for (at, byte) in sent.as_bytes().iter().enumerate() {
@@ -235,6 +240,7 @@ fn check_url(url: &str) -> Result<(), &'static str> {
         .or_else(|| url.strip_prefix("http://"));
     let rest = rest.ok_or("`to` is an http or https URL, or bucket:NAME")?;
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+
     let (host, port) = authority
         .rsplit_once(':')
         .filter(|(_, port)| !port.ends_with(']'))
@@ -254,6 +260,7 @@ fn check_url(url: &str) -> Result<(), &'static str> {
     if !is_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
         return Err("`to` needs a host and perhaps a port, without a user or password");
     }
+
     if !path
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte))

@@ -8,13 +8,13 @@ use std::time::Duration;
 use ringfort_base::time::millis;
 
 const ENDING: &str = ".backup.gz";
-/// Follows the usual name of a backup that is encrypted.
+/// The suffix that follows the usual name of an encrypted backup.
 pub const ENCRYPTED: &str = ".age";
 
 /// A clock that was corrected by less than this causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// After so long a gap the clock may be wrong, and a backup then lacks the values that only seem
-/// expired.
+/// After a gap this long the clock may be wrong. A new backup may then lack values that only seem
+/// expired, so it displaces no other backup.
 const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup that this node made of this cluster.
@@ -35,24 +35,24 @@ pub struct Schedule<Dir = PathBuf> {
 }
 
 impl<Dir> Schedule<Dir> {
-    /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last
-    /// backup.
-    pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
-        newest_ms < self.last_turn_ms(now_ms, turn)
+    /// Whether this node's next backup is due. `slot` is the node's position and the number of
+    /// nodes. `newest_ms` is the time of its last backup.
+    pub fn is_due(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> bool {
+        newest_ms < self.last_slot_ms(now_ms, slot)
     }
 
     /// The time of the node's next backup; `now_ms` if one is due.
-    pub fn next_ms(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> u64 {
-        if self.is_due(newest_ms, now_ms, turn) {
+    pub fn next_ms(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> u64 {
+        if self.is_due(newest_ms, now_ms, slot) {
             now_ms
         } else {
-            self.last_turn_ms(now_ms, turn) + millis(self.every)
+            self.last_slot_ms(now_ms, slot) + millis(self.every)
         }
     }
 
-    fn last_turn_ms(&self, now_ms: u64, (place, nodes): (u64, u64)) -> u64 {
+    fn last_slot_ms(&self, now_ms: u64, (position, nodes): (u64, u64)) -> u64 {
         let every_ms = millis(self.every).max(1);
-        let offset_ms = place * every_ms / nodes.max(1);
+        let offset_ms = position * every_ms / nodes.max(1);
         now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
@@ -66,7 +66,7 @@ impl<Dir> Schedule<Dir> {
 
     /// The times of the backups that `new` displaces. It never displaces a later backup, and an
     /// empty backup displaces only empty ones.
-    pub fn pushed_out(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
+    pub fn displaced_by(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
         saved.retain(|old| old.at_ms < new.at_ms);
         let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
         if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.is_too_old(last_ms, new.at_ms) {
@@ -88,7 +88,7 @@ impl<Dir> Schedule<Dir> {
     }
 }
 
-/// `ringfort-n1-1766232000000.backup.gz`: the node and the start time.
+/// The file name of a backup, with its node and start time: `ringfort-n1-1766232000000.backup.gz`.
 pub fn name_of(node: &str, at_ms: u64) -> String {
     format!("ringfort-{node}-{at_ms}{ENDING}")
 }
@@ -159,21 +159,21 @@ mod tests {
             has_values: false,
         };
         assert_eq!(
-            schedule.pushed_out(vec![good(10), good(11), good(400)], good(12)),
+            schedule.displaced_by(vec![good(10), good(11), good(400)], good(12)),
             [10 * DAY]
         );
         assert_eq!(
-            schedule.pushed_out(vec![good(10), good(11), empty(12), empty(13)], empty(14)),
+            schedule.displaced_by(vec![good(10), good(11), empty(12), empty(13)], empty(14)),
             [12 * DAY]
         );
         assert_eq!(
-            schedule.pushed_out(vec![good(11), empty(12)], good(13)),
+            schedule.displaced_by(vec![good(11), empty(12)], good(13)),
             [12 * DAY]
         );
         for wrong in [good(1), good(400)] {
             assert!(
                 schedule
-                    .pushed_out(vec![good(10), good(11)], wrong)
+                    .displaced_by(vec![good(10), good(11)], wrong)
                     .is_empty()
             );
         }

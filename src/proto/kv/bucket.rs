@@ -11,7 +11,7 @@ use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Both are kept until a writer that saw both replaces them.
+    /// Concurrent values are kept until a writer that has seen them replaces them.
     Siblings,
     /// The write with the higher hybrid stamp wins. For data with a single writer.
     Lww,
@@ -51,8 +51,8 @@ impl Kind {
 /// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to
 /// place a key.
 const PREFIX_BIT: u32 = 1 << 30;
-/// Set in the id of an internal bucket whose keys lie with those of another bucket. As in a log,
-/// the last byte of each key is its partition. Needs format level 4.
+/// Marks the id of an internal bucket whose keys share the partitions of another bucket's keys. As
+/// in a log, the last byte of each key is its partition. It needs format level 4.
 pub const PLACED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
@@ -92,7 +92,7 @@ impl PartitionBy {
         }
     }
 
-    /// Why a bucket of this kind cannot be partitioned so.
+    /// The reason why a bucket of this kind cannot be partitioned this way, if there is one.
     pub fn why_not(self, kind: Kind) -> Option<&'static str> {
         (self == Self::Prefix && matches!(kind, Kind::Register | Kind::File | Kind::Queue))
             .then_some("only a bucket of kind `lww`, `siblings`, `map` or `strong` can be partitioned by prefix")
@@ -186,7 +186,7 @@ pub struct OutOfRange {
 
 impl Definition {
     pub fn check(&self) -> Result<(), OutOfRange> {
-        let within = |field, given: u8, max: u8| {
+        let check_range = |field, given: u8, max: u8| {
             let range = format!("1 to {max}");
             if (1..=max).contains(&given) {
                 Ok(())
@@ -198,9 +198,10 @@ impl Definition {
                 })
             }
         };
-        within("n", self.n, REPLICAS_MAX)?;
-        within("r", self.r, self.n)?;
-        within("w", self.w, self.n)?;
+
+        check_range("n", self.n, REPLICAS_MAX)?;
+        check_range("r", self.r, self.n)?;
+        check_range("w", self.w, self.n)?;
         match self.ttl_ms {
             Some(given) if given == 0 || given > TTL_MS_MAX => Err(OutOfRange {
                 field: "ttl",

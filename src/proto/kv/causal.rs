@@ -49,7 +49,7 @@ pub struct Dot {
 pub struct VersionVector(SmallVec<(Actor, u64), 3>);
 
 impl Clone for VersionVector {
-    /// The derived one would copy entry by entry.
+    /// Copies the entries in bulk, because the derived `clone` would copy them one by one.
     fn clone(&self) -> Self {
         Self(SmallVec::from(self.0.as_slice()))
     }
@@ -108,7 +108,7 @@ impl VersionVector {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     runs: VersionVector,
-    /// Sorted, none of them covered by `runs`.
+    /// The single dots. They are sorted, and `runs` covers none of them.
     apart: Vec<Dot>,
 }
 

@@ -10,7 +10,7 @@ pub const DEPTH_MAX: usize = 50;
 pub const NUMBER_BYTES_MAX: usize = 100;
 /// PostgreSQL refuses an exponent of five digits, even a negative one.
 const EXPONENT_DIGITS_MAX: usize = 3;
-/// `serde_json` takes such a name for one of its own.
+/// `serde_json` treats a name with this prefix as one of its internal markers.
 const RESERVED: &str = "$serde_json::private::";
 
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +40,7 @@ impl<'b> Json<'b> {
     }
 }
 
-/// Reads an optional field, and tells JSON's `null` from a missing one.
+/// Reads an optional field, and distinguishes JSON's `null` from a missing field.
 pub fn even_null<'de, D: serde::Deserializer<'de>>(
     from: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
@@ -68,7 +68,7 @@ fn is_plain(json: &[u8]) -> bool {
             .fold(false, is_special)
 }
 
-/// `json` is valid.
+/// Whether `json`, which must be valid, is within the limits of all common parsers.
 fn is_portable(json: &str) -> bool {
     let mut depth = 0_usize;
     let mut rest = json;
@@ -89,7 +89,7 @@ fn is_portable(json: &str) -> bool {
             }
             text if text.starts_with('"') && !text.contains("\\u") => !text.contains(RESERVED),
             text if text.starts_with('"') => {
-                serde_json::from_str(text).is_ok_and(|it: String| !it.contains(RESERVED))
+                serde_json::from_str(text).is_ok_and(|text: String| !text.contains(RESERVED))
             }
             number => is_portable_number(number),
         };
@@ -100,7 +100,7 @@ fn is_portable(json: &str) -> bool {
     true
 }
 
-/// A string with its quotes, a number without its sign, or a bracket.
+/// The first token of `json`: a string with its quotes, a number without its sign, or a bracket.
 fn first_token(json: &str) -> &str {
     let mut is_escaped = false;
     let ends_text = |byte: u8| {

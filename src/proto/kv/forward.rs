@@ -47,20 +47,22 @@ pub enum Effect {
     },
 }
 
+/// The state of one forwarded write.
 #[derive(Debug)]
 pub struct Forward {
     owners: Vec<NodeId>,
-    asked: usize,
+    owners_tried: usize,
     perhaps_done: bool,
-    /// The owner that was asked last has confirmed receipt.
+    /// Whether the owner that was tried last has confirmed receipt.
     received: bool,
     /// An owner has not answered in time, and may still send its result.
     is_overdue: bool,
-    patient_until_ms: u64,
+    /// The end of the wait for an overdue owner when no other owner is left.
+    overdue_deadline_ms: u64,
     deadline_ms: u64,
     next_at_ms: u64,
-    todo: Option<Effect>,
-    over: bool,
+    effect: Option<Effect>,
+    is_finished: bool,
     is_once: bool,
 }
 
@@ -69,22 +71,23 @@ impl Forward {
     pub fn new(owners: Vec<NodeId>, now_ms: u64, deadline_ms: u64) -> Self {
         let mut forward = Self {
             owners,
-            asked: 0,
+            owners_tried: 0,
             perhaps_done: false,
             received: false,
             is_overdue: false,
-            patient_until_ms: deadline_ms.min(now_ms + TIMEOUT_MS),
+            overdue_deadline_ms: deadline_ms.min(now_ms + TIMEOUT_MS),
             deadline_ms,
             next_at_ms: deadline_ms,
-            todo: None,
-            over: false,
+            effect: None,
+            is_finished: false,
             is_once: false,
         };
-        forward.ask_next(now_ms);
+
+        forward.try_next_owner(now_ms);
         forward
     }
 
-    /// Asks the next owner only if the previous one certainly did nothing.
+    /// Makes the forward try the next owner only if the previous one certainly did nothing.
     #[must_use]
     pub fn once(self) -> Self {
         Self {
@@ -93,27 +96,26 @@ impl Forward {
         }
     }
 
-    fn ask_next(&mut self, now_ms: u64) {
-        let may_ask = now_ms < self.deadline_ms && !(self.is_once && self.perhaps_done);
-        let owner = self.owners.get(self.asked).copied().filter(|_| may_ask);
-        match owner {
-            Some(owner) => {
-                self.asked += 1;
+    fn try_next_owner(&mut self, now_ms: u64) {
+        let may_send = now_ms < self.deadline_ms && !(self.is_once && self.perhaps_done);
+        match self.owners.get(self.owners_tried) {
+            Some(&owner) if may_send => {
+                self.owners_tried += 1;
                 self.received = false;
                 self.next_at_ms = self.deadline_ms.min(now_ms + RECEIVED_MS);
-                self.todo = Some(Effect::Ask(owner));
+                self.effect = Some(Effect::Ask(owner));
             }
-            None if self.is_overdue && now_ms < self.patient_until_ms => {
-                self.next_at_ms = self.patient_until_ms
+            Some(_) | None if self.is_overdue && now_ms < self.overdue_deadline_ms => {
+                self.next_at_ms = self.overdue_deadline_ms
             }
-            None => self.give_up(),
+            Some(_) | None => self.give_up(),
         }
     }
 
     fn give_up(&mut self) {
-        self.over = true;
+        self.is_finished = true;
         // An earlier owner may have applied the write, whatever the last one reports.
-        self.todo = Some(Effect::GiveUp {
+        self.effect = Some(Effect::GiveUp {
             perhaps_done: self.perhaps_done,
         });
     }
@@ -121,9 +123,10 @@ impl Forward {
     /// Ignores input from an owner that was passed over. Its result still counts: the driver takes
     /// the first from any owner.
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
-        if self.over || self.owners.get(self.asked.saturating_sub(1)) != Some(&from) {
+        if self.is_finished || self.owners.get(self.owners_tried.saturating_sub(1)) != Some(&from) {
             return;
         }
+
         match input {
             Input::Received => {
                 self.received = true;
@@ -133,33 +136,36 @@ impl Forward {
                 // An owner that confirmed receipt is rejecting a duplicate of the forward, and may
                 // apply the first copy.
                 self.perhaps_done |= self.received;
-                self.ask_next(now_ms);
+                self.try_next_owner(now_ms);
             }
-            Input::Undone => self.ask_next(now_ms),
+            Input::Undone => self.try_next_owner(now_ms),
             Input::Failed => self.give_up(),
             Input::Silent => {
                 self.perhaps_done = true;
-                self.ask_next(now_ms);
+                self.try_next_owner(now_ms);
             }
         }
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        self.todo.take()
+        self.effect.take()
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
-        (!self.over).then_some(if self.is_once {
-            self.deadline_ms
+        if self.is_finished {
+            None
+        } else if self.is_once {
+            Some(self.deadline_ms)
         } else {
-            self.next_at_ms
-        })
+            Some(self.next_at_ms)
+        }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
-            (self.perhaps_done, self.is_overdue) = (true, true);
-            self.ask_next(now_ms);
+            self.perhaps_done = true;
+            self.is_overdue = true;
+            self.try_next_owner(now_ms);
         }
     }
 }

@@ -25,9 +25,10 @@ use super::object::Object;
 use super::pointer;
 use super::rows::{Partitions, Way, end_of};
 
-/// Per bucket. Each write parses its value once for each index.
+/// The most indexes of one bucket. The limit is small because each write parses its value once for
+/// each index.
 pub const INDEXES_MAX: usize = 8;
-/// Elements of one list that are indexed.
+/// The most elements of one list that are indexed.
 pub const ELEMENTS_MAX: usize = 1000;
 /// Longer values are found, but sort as if they ended here.
 pub const TERM_BYTES_MAX: usize = 256;
@@ -44,8 +45,8 @@ pub enum Type {
     Text,
     /// Numbers, also those in texts, because a CSV import stores only texts.
     Number,
-    /// The same for texts whose comma is always the decimal mark, so that `1,250` is 1.25 and
-    /// `1.250` is 1250.
+    /// Numbers in texts whose comma is always the decimal mark, so that `1,250` is 1.25 and `1.250`
+    /// is 1250.
     #[serde(rename = "number_with_comma")]
     NumberWithComma,
 }
@@ -69,7 +70,7 @@ impl Type {
         }
     }
 
-    /// The same for a stored JSON string.
+    /// Like [`Self::value`], for a stored JSON string.
     pub fn value_of_text(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text | Self::Number => self.value(text),
@@ -97,6 +98,7 @@ fn number(text: &str) -> Option<Vec<u8>> {
     } else {
         float.to_bits() | 1 << 63
     };
+
     Some(
         [
             &bits.to_be_bytes()[..],
@@ -206,7 +208,7 @@ pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
 }
 
-/// In an index of numbers.
+/// The position of `key` in an index of numbers, for the value `time_ms`.
 pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
     position(&number(&time_ms.to_string()).unwrap_or_default(), key)
 }
@@ -272,10 +274,12 @@ impl Selection {
             && self.before.as_ref().is_none_or(|before| value < before)
     }
 
-    /// Includes the position of every hit.
+    /// The span to scan, which includes the position of every hit.
     pub fn span(&self, way: Way) -> Span {
         let starts = [
-            self.equals.as_ref().map(|it| position(it, &self.prefix)),
+            self.equals
+                .as_ref()
+                .map(|value| position(value, &self.prefix)),
             self.starts.as_deref().map(term),
         ];
         let before = self.before.as_ref().and_then(|value| {
@@ -315,12 +319,13 @@ impl Selection {
         now_ms: u64,
     ) -> bool {
         let values = index.values(object, now_ms);
-        let mut fitting = values.iter().filter(|value| self.matches(value));
+        let mut matching = values.iter().filter(|value| self.matches(value));
         let first = if way == Way::Forward {
-            fitting.next()
+            matching.next()
         } else {
-            fitting.next_back()
+            matching.next_back()
         };
+
         first
             .zip(key_of(candidate))
             .is_some_and(|(value, key)| position(value, key) == candidate)
@@ -357,11 +362,12 @@ impl Candidates {
                 one
             }
         });
-        let is_complete = |it: &Blob| {
+        let is_complete = |position: &Blob| {
             reached
                 .as_ref()
-                .is_none_or(|reached| !way.is_before(&reached.0, &it.0))
+                .is_none_or(|reached| !way.is_before(&reached.0, &position.0))
         };
+
         let sorted: BTreeSet<Blob> = all
             .into_iter()
             .flat_map(|one| one.positions)

@@ -70,7 +70,7 @@ pub fn is_internal_bucket(name: &str) -> bool {
 pub struct IndexKey(SmallVec<u8, 32>);
 
 impl Clone for IndexKey {
-    /// The derived one would copy byte by byte.
+    /// Copies the bytes in bulk, because the derived `clone` would copy them one by one.
     fn clone(&self) -> Self {
         Self(SmallVec::from(self.0.as_slice()))
     }

@@ -55,7 +55,7 @@ const VERSION: u8 = 1;
 pub enum KeyedAdds {
     /// Below format level 4, a peer could not read the notes.
     Unnoted,
-    /// A note goes when the record forgets its key.
+    /// A note is dropped when the record forgets its idempotency key.
     Noted,
     /// A note stays longer, because a replica that has been out of reach may still bring the other
     /// try.
@@ -81,7 +81,7 @@ impl Record {
             .and_then(|(version, record): (u8, Self)| (version == VERSION).then_some(record))
     }
 
-    /// `(stamp, dot)` is the latest write in the record.
+    /// The two siblings that store this record. `(stamp, dot)` is its latest write.
     fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
         let body = Blob(
             postcard::to_vec(&(VERSION, self))
@@ -165,6 +165,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
         }
         None => {}
     }
+
     let dot = Dot {
         actor: mint.actor,
         counter: mint.counter,
@@ -182,6 +183,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
         seen: None,
         request,
     };
+
     let answer = update.keyed.then(|| retries::mark(request.is_some()));
     let new = update.op_until_ms.map(|until_ms| SeenOp {
         id: update.op,
@@ -191,7 +193,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
         until_ms,
         answer,
     });
-    let ops = latest(
+    let ops = keep_latest_ops(
         old.ops
             .iter()
             .filter(|seen| mint.memory.holds(seen))
@@ -211,6 +213,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
     if let Basis::Read(Some(read)) = &update.basis {
         write.seen = Some(read).filter(|read| read.parts() > 0);
     }
+
     let json = match change(
         &mut record.root,
         &update.action,
@@ -226,22 +229,23 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
             update.action.ttl_ms().map(|ttl| now_ms.saturating_add(ttl)),
         ));
     }
+
     let mut context = old.context.clone();
     context.add_run(dot);
-    let answer = record.root.context_within(&context);
+    let client_context = record.root.context_within(&context);
     Outcome::Applied {
         object: Object {
             context,
             siblings: record.siblings(json, (stamp, dot)),
             ops,
         },
-        context: answer,
+        context: client_context,
         stamp,
     }
 }
 
-/// Returns the new JSON. A merge may have left a record above its limits, so only a write that
-/// grows it is refused.
+/// Applies `action` and returns the new JSON. A merge may have left a record above its limits, so
+/// only a write that grows it is refused.
 fn change(
     root: &mut Field,
     action: &Action,
@@ -249,24 +253,25 @@ fn change(
     old_bytes: usize,
 ) -> Result<Option<String>, Refusal> {
     let old_items = root.count();
-    let whole = |fault| Refusal::Field { edit: None, fault };
+    let record_refusal = |fault| Refusal::Field { edit: None, fault };
     match action {
         Action::Delete => root.clear(write),
         Action::Put { body, .. } => root
-            .set(&patch::object(&body.0).map_err(whole)?, 0, write)
-            .map_err(whole)?,
+            .set(&patch::object(&body.0).map_err(record_refusal)?, 0, write)
+            .map_err(record_refusal)?,
         Action::Patch(patch) => root.patch(patch, write)?,
     }
+
     root.forget_resets(write.stamp);
     match root.json() {
-        _ if root.count() > old_items.max(ITEMS_MAX) => Err(whole(Fault::TooManyItems)),
-        Some(json) if json.len() > old_bytes.max(BYTES_MAX) => Err(whole(Fault::TooLarge)),
+        _ if root.count() > old_items.max(ITEMS_MAX) => Err(record_refusal(Fault::TooManyItems)),
+        Some(json) if json.len() > old_bytes.max(BYTES_MAX) => Err(record_refusal(Fault::TooLarge)),
         json => Ok(json),
     }
 }
 
 /// Keeps the latest keyed and the latest random operations. `ops` has the oldest first.
-fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
+fn keep_latest_ops(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
     let mut named = ops.iter().filter(|seen| seen.answer.is_some()).count();
     let mut random = ops.len() - named;
     ops.retain(|seen| {
@@ -281,11 +286,12 @@ fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
     ops
 }
 
-/// Commutative, associative and idempotent.
+/// Merges two copies of a record. The merge is commutative, associative and idempotent.
 pub(super) fn merge(a: &Object, b: &Object) -> Object {
     let mut ops = [a.ops.as_slice(), &b.ops].concat();
     ops.sort_by_key(|seen| (seen.stamp, seen.dot));
     ops.dedup_by_key(|seen| seen.dot);
+
     let siblings = match (
         a.context.includes(&b.context),
         b.context.includes(&a.context),
@@ -308,12 +314,13 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
             record.siblings(record.root.json(), top)
         }
     };
+
     let mut context = a.context.clone();
     context.merge(&b.context);
     Object {
         context,
         siblings,
-        ops: latest(ops),
+        ops: keep_latest_ops(ops),
     }
 }
 
@@ -369,15 +376,15 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
 /// Until when a deleted record remembers the counters that it has removed. None for any other
 /// object.
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
-    top(object).filter(|_| {
-        object
-            .siblings
-            .first()
-            .is_some_and(|view| view.content == Content::Tombstone)
-    })?;
+    top(object)?;
+    if object.siblings.first()?.content != Content::Tombstone {
+        return None;
+    }
     let mut latest = None;
     Record::of(object)?.root.visit(&mut |item| {
-        latest = latest.max(matches!(item.part, Part::Reset { .. }).then_some(item.stamp));
+        if matches!(item.part, Part::Reset { .. }) {
+            latest = latest.max(Some(item.stamp));
+        }
     });
     latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_KEPT_MS)
 }
@@ -467,10 +474,14 @@ pub(super) fn restored(
 /// `None` if no field is left.
 pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
     let mut root = Field::default();
-    let whole = |fault| Refusal::Field { edit: None, fault };
+    let record_refusal = |fault| Refusal::Field { edit: None, fault };
     if let Some(old) = old {
-        root.set(&patch::object(old).map_err(whole)?, 0, &first_write(1))
-            .map_err(whole)?;
+        root.set(
+            &patch::object(old).map_err(record_refusal)?,
+            0,
+            &first_write(1),
+        )
+        .map_err(record_refusal)?;
     }
     let json = change(&mut root, &Action::Patch(patch.clone()), &first_write(2), 0)?;
     Ok(json.filter(|json| json != "{}"))
@@ -496,6 +507,7 @@ pub fn joined(
     let json = one
         .or(other)
         .and_then(|_| serde_json::to_string(&fields).ok());
+
     let stamp = merged
         .into_iter()
         .chain(strong)

@@ -70,7 +70,8 @@ pub enum Content {
         content_type: String,
         body: Blob,
     },
-    /// Deleted. Kept so that a replica that missed the deletion cannot bring the value back.
+    /// The value is deleted. The tombstone is kept so that a replica that missed the deletion
+    /// cannot bring the value back.
     Tombstone,
 }
 
@@ -170,12 +171,12 @@ impl Object {
     }
 
     /// Converts the expiry of remembered operations from the sender's steady clock to this node's.
-    pub fn rebase(&mut self, theirs_ms: u64, mine_ms: u64) {
+    pub fn rebase(&mut self, sender_now_ms: u64, local_now_ms: u64) {
         for op in &mut self.ops {
             op.until_ms = op
                 .until_ms
-                .saturating_sub(theirs_ms)
-                .saturating_add(mine_ms);
+                .saturating_sub(sender_now_ms)
+                .saturating_add(local_now_ms);
         }
     }
 
@@ -238,14 +239,14 @@ impl Object {
     }
 }
 
-/// What a client asks for.
+/// The change that a client requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Put {
-        /// As in [`Content::Value`].
+        /// The content type and coding, as in [`Content::Value`].
         content_type: String,
         body: Blob,
-        /// Counted from the write.
+        /// The time to live, counted from the write.
         ttl_ms: Option<u64>,
     },
     /// Removes what the context covers, or everything in an `lww` bucket.
@@ -360,19 +361,19 @@ pub struct Memory {
     /// The node has just started, and its previous run may have had another steady clock. All
     /// stored operations then count as remembered, so that no retry applies twice. They count
     /// towards no limit.
-    pub just_begun: bool,
+    pub has_just_started: bool,
 }
 
 impl Memory {
     /// Whether the operation has not expired. An expiry beyond the longest possible one came from a
     /// clock that was far ahead.
     pub fn is_fresh(self, seen: &SeenOp) -> bool {
-        let most = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));
-        self.now_ms < seen.until_ms && seen.until_ms <= most
+        let latest_expiry_ms = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));
+        self.now_ms < seen.until_ms && seen.until_ms <= latest_expiry_ms
     }
 
     /// Whether an operation must not be applied again.
     pub fn holds(self, seen: &SeenOp) -> bool {
-        self.just_begun || self.is_fresh(seen)
+        self.has_just_started || self.is_fresh(seen)
     }
 }

@@ -42,10 +42,10 @@ pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
                 .ok()?
                 .get(name.parse::<usize>().ok()?)?
         } else {
-            let mut from = serde_json::Deserializer::from_str(json);
-            from.deserialize_map(Member(name))
-                .ok()
-                .filter(|_| from.end().is_ok())??
+            let mut parser = serde_json::Deserializer::from_str(json);
+            let member = parser.deserialize_map(Member(name)).ok()?;
+            parser.end().ok()?;
+            member?
         };
         Some(found.get())
     })

@@ -1,6 +1,6 @@
-//! The quorum cores read and write one key across its owners. They decide whom to ask, when enough
-//! have answered, and what the client is told. Each request has its own core, owned by its
-//! coordinator.
+//! The quorum cores read and write one key across its owners. They decide which owners get a
+//! request, when enough have responded, and what the client receives. Each request has its own
+//! core, owned by its coordinator.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -17,13 +17,13 @@ pub type Owners = SmallVec<NodeId, 3>;
 /// A rule that requires `need` of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorum {
-    /// In order of preference.
+    /// The owners, in order of preference.
     pub owners: Vec<NodeId>,
     pub need: usize,
 }
 
 impl Quorum {
-    /// `less` lowers the requirement. Only mutants use it.
+    /// Whether `by` includes enough owners. `less` lowers the requirement, and only mutants use it.
     pub fn is_met(&self, by: &[NodeId], less: usize) -> bool {
         self.owners
             .iter()

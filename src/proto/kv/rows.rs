@@ -54,8 +54,11 @@ pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
 
 /// The last key that sorts before this one; empty where there is none.
 pub fn key_before(key: &[u8]) -> Vec<u8> {
-    let Some((last, start)) = key.split_last().filter(|_| key.len() <= KEY_BYTES_MAX) else {
+    if key.len() > KEY_BYTES_MAX {
         return key.iter().take(KEY_BYTES_MAX).copied().collect();
+    }
+    let Some((last, start)) = key.split_last() else {
+        return Vec::new();
     };
     let mut before = start.to_vec();
     if let Some(lower) = last.checked_sub(1) {
@@ -68,7 +71,7 @@ pub fn key_before(key: &[u8]) -> Vec<u8> {
 /// How much of an object a row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Depth {
-    /// Enough to merge the object and to list it.
+    /// The row carries enough to merge the object and to list it, but no bodies.
     Brief,
     Whole,
 }
@@ -99,8 +102,8 @@ impl Partitions {
     }
 
     pub fn extend(&mut self, other: Self) {
-        for (mine, theirs) in self.0.iter_mut().zip(other.0) {
-            *mine |= theirs;
+        for (own_bits, other_bits) in self.0.iter_mut().zip(other.0) {
+            *own_bits |= other_bits;
         }
     }
 
@@ -112,8 +115,8 @@ impl Partitions {
     /// The intersection.
     #[must_use]
     pub fn common(mut self, other: Self) -> Self {
-        for (mine, theirs) in self.0.iter_mut().zip(other.0) {
-            *mine &= theirs;
+        for (own_bits, other_bits) in self.0.iter_mut().zip(other.0) {
+            *own_bits &= other_bits;
         }
         self
     }
@@ -127,18 +130,18 @@ impl Partitions {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let these = *self;
-        PartitionId::all().filter(move |partition| these.contains(*partition))
+        let partitions = *self;
+        PartitionId::all().filter(move |partition| partitions.contains(*partition))
     }
 }
 
 impl FromIterator<PartitionId> for Partitions {
     fn from_iter<I: IntoIterator<Item = PartitionId>>(partitions: I) -> Self {
-        let mut some = Self::default();
+        let mut set = Self::default();
         for partition in partitions {
-            some.insert(partition);
+            set.insert(partition);
         }
-        some
+        set
     }
 }
 
@@ -187,13 +190,14 @@ impl Row {
             },
             Depth::Whole => Held::Whole(Sealed::of(&entry.key, &entry.object)),
         };
+
         Self {
             key: Blob(bytes::Bytes::copy_from_slice(entry.key())),
             held,
         }
     }
 
-    /// `None` if the row is invalid.
+    /// Validates the row and converts it to an entry. Returns `None` if it is invalid.
     pub fn open(self, bucket: BucketId) -> Option<Entry> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
@@ -250,6 +254,7 @@ impl Entry {
                 *body = Blob::default();
             }
         }
+
         match kind {
             // The highest stamp or ballot wins regardless of the context. Records are merged only
             // whole.
@@ -267,6 +272,7 @@ impl Entry {
                 }
             }
         }
+
         Self {
             key,
             object,
@@ -360,48 +366,55 @@ pub fn plan(
     classes: &[Vec<NodeId>],
     without: &BTreeMap<NodeId, Partitions>,
 ) -> Result<BTreeMap<NodeId, Partitions>, TooFew> {
-    let mut can: BTreeMap<NodeId, Partitions> = BTreeMap::new();
+    let mut servable: BTreeMap<NodeId, Partitions> = BTreeMap::new();
     for (partition, rule) in rules {
         for owner in &rule.owners {
             if !without
                 .get(owner)
                 .is_some_and(|lost| lost.contains(*partition))
             {
-                can.entry(*owner).or_default().insert(*partition);
+                servable.entry(*owner).or_default().insert(*partition);
             }
         }
     }
+
     let mut missing: BTreeMap<PartitionId, usize> = rules
         .iter()
         .map(|(partition, rule)| (*partition, rule.need))
         .filter(|(_, need)| *need > 0)
         .collect();
     let mut open: Partitions = missing.keys().copied().collect();
-    let mut asked = BTreeMap::new();
+    let mut assigned = BTreeMap::new();
     for class in classes {
-        let gain = |can: &BTreeMap<NodeId, Partitions>, open: Partitions, node: &NodeId| {
-            can.get(node).map_or(0, |these| these.common(open).len())
+        let gain = |servable: &BTreeMap<NodeId, Partitions>, open: Partitions, node: &NodeId| {
+            servable
+                .get(node)
+                .map_or(0, |partitions| partitions.common(open).len())
         };
         // `rev` makes the first node win a tie.
-        while let Some(best) = class.iter().rev().max_by_key(|node| gain(&can, open, node))
-            && gain(&can, open, best) > 0
+        while let Some(best) = class
+            .iter()
+            .rev()
+            .max_by_key(|node| gain(&servable, open, node))
+            && gain(&servable, open, best) > 0
         {
-            let these = can.remove(best).unwrap_or_default().common(open);
-            for partition in these.iter() {
+            let partitions = servable.remove(best).unwrap_or_default().common(open);
+            for partition in partitions.iter() {
                 let left = missing.entry(partition).or_default();
                 *left = left.saturating_sub(1);
                 if *left == 0 {
                     open.remove(partition);
                 }
             }
-            asked.insert(*best, these);
+            assigned.insert(*best, partitions);
         }
     }
+
     match rules
         .iter()
         .find(|(partition, _)| open.contains(*partition))
     {
-        None => Ok(asked),
+        None => Ok(assigned),
         Some((partition, rule)) => {
             let left = missing.get(partition).copied().unwrap_or_default();
             Err(TooFew {
@@ -414,20 +427,20 @@ pub fn plan(
 
 /// An owner sent rows that were not requested, or sent them out of order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disorder;
+pub struct UnexpectedRows;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The next entry, which may be deleted.
     Entry(Box<Entry>),
-    /// An owner must send more rows first: see [`Merging::wanted`].
-    Wanting,
+    /// An owner must send more rows first: see [`RowMerger::wanted`].
+    NeedsRows,
     End,
 }
 
 /// Merges the rows of several owners into one list.
 #[derive(Debug, Clone)]
-pub struct Merging {
+pub struct RowMerger {
     way: Way,
     kind: Kind,
     streams: BTreeMap<NodeId, Stream>,
@@ -441,8 +454,8 @@ struct Stream {
     more: bool,
 }
 
-impl Merging {
-    /// Starts after the key `after`.
+impl RowMerger {
+    /// Starts a merge of the keys after `after` in the scan order.
     pub fn new(plan: BTreeMap<NodeId, Partitions>, way: Way, kind: Kind, after: &[u8]) -> Self {
         let stream = |partitions| Stream {
             partitions,
@@ -455,32 +468,42 @@ impl Merging {
             kind,
             streams: plan
                 .into_iter()
-                .map(|(node, these)| (node, stream(these)))
+                .map(|(node, partitions)| (node, stream(partitions)))
                 .collect(),
         }
     }
 
     /// The owners that must send more rows, each with its partitions and the key to continue after.
     pub fn wanted(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
-        let wanted = self.streams.iter().filter(|(_, stream)| stream.is_wanted());
-        wanted.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
+        let drained = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.needs_rows());
+        drained.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
     }
 
     /// Takes an owner's next rows. On an error it takes none of them.
-    pub fn take(&mut self, from: NodeId, rows: Vec<Entry>, more: bool) -> Result<(), Disorder> {
-        let stream = self.streams.get_mut(&from).ok_or(Disorder)?;
+    pub fn take(
+        &mut self,
+        from: NodeId,
+        rows: Vec<Entry>,
+        more: bool,
+    ) -> Result<(), UnexpectedRows> {
+        let stream = self.streams.get_mut(&from).ok_or(UnexpectedRows)?;
         if more && rows.is_empty() {
-            return Err(Disorder);
+            return Err(UnexpectedRows);
         }
+
         let mut last = stream.after.as_slice();
         for row in &rows {
             if !self.way.is_before(last, row.key())
                 || !stream.partitions.contains(row.key.partition())
             {
-                return Err(Disorder);
+                return Err(UnexpectedRows);
             }
             last = row.key();
         }
+
         if let Some(last) = rows.last() {
             stream.after = last.key().to_vec();
         }
@@ -491,9 +514,10 @@ impl Merging {
 
     /// The next key, merged from all owners that were asked for it.
     pub fn step(&mut self) -> Step {
-        if self.streams.values().any(Stream::is_wanted) {
-            return Step::Wanting;
+        if self.streams.values().any(Stream::needs_rows) {
+            return Step::NeedsRows;
         }
+
         let heads = self
             .streams
             .values()
@@ -508,6 +532,7 @@ impl Merging {
         let Some(first) = first.map(<[u8]>::to_vec) else {
             return Step::End;
         };
+
         let mut merged = None::<Entry>;
         let mut copies = 0;
         for stream in self.streams.values_mut() {
@@ -519,20 +544,23 @@ impl Merging {
                 });
             }
         }
-        if let Some(entry) = merged.as_mut().filter(|_| self.kind.is_strong()) {
-            let asked = self
+
+        if let Some(entry) = &mut merged
+            && self.kind.is_strong()
+        {
+            let sources = self
                 .streams
                 .values()
                 .filter(|stream| stream.partitions.contains(entry.key.partition()));
             entry.is_doubtful |=
-                copies < asked.count() || cell::settled(Some(&entry.object)).is_none();
+                copies < sources.count() || cell::settled(Some(&entry.object)).is_none();
         }
         merged.map_or(Step::End, |entry| Step::Entry(Box::new(entry)))
     }
 }
 
 impl Stream {
-    fn is_wanted(&self) -> bool {
+    fn needs_rows(&self) -> bool {
         self.more && self.ready.is_empty()
     }
 }

@@ -47,15 +47,15 @@ impl Rules {
         self.writes.iter().all(|rule| rule.is_met(by, 0))
     }
 
-    /// Whether these are enough for a first round.
+    /// Whether these owners are enough for a first round.
     pub fn can_read(&self, by: &[NodeId]) -> bool {
         self.can_accept(by) && self.reads.is_met(by, 0)
     }
 
-    fn without(&self, gone: &[NodeId]) -> Owners {
+    fn without(&self, excluded: &[NodeId]) -> Owners {
         self.owners()
             .into_iter()
-            .filter(|owner| !gone.contains(owner))
+            .filter(|owner| !excluded.contains(owner))
             .collect()
     }
 }

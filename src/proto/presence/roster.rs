@@ -9,9 +9,9 @@ use super::{Row, fold, is_abandoned};
 use ringfort_base::id::NodeId;
 
 #[derive(Debug)]
-struct Seen {
+struct RosterEntry {
     version: u64,
-    /// Each with the TTL of its row.
+    /// The nodes that hold the id, each with the TTL of its row.
     nodes: SmallVec<(NodeId, u64), 1>,
 }
 
@@ -19,7 +19,7 @@ struct Seen {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Count {
     pub ids: u64,
-    /// Those among them whose nodes are all away.
+    /// The ids whose nodes are all unreachable.
     pub unknown: u64,
     /// An id that renews at several nodes counts at each.
     pub by_node: BTreeMap<NodeId, u64>,
@@ -27,11 +27,12 @@ pub struct Count {
 
 #[derive(Debug, Default)]
 pub struct Roster {
-    ids: BTreeMap<Box<str>, Seen>,
+    ids: BTreeMap<Box<str>, RosterEntry>,
     rows_by_node: BTreeMap<NodeId, usize>,
 }
 
-/// Changes with an arrival and with the value, but not with a move.
+/// Returns a hash that changes when the id arrives or its value changes, but not when it moves to
+/// another node.
 pub fn version(rows: &[Row]) -> Option<u64> {
     fold(rows).map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
 }
@@ -53,14 +54,17 @@ impl Roster {
         for (node, _) in old.iter().flat_map(|old| &old.nodes) {
             self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);
         }
+
         let Some(version) = version(rows) else {
             return true;
         };
-        rows.iter()
-            .for_each(|row| *self.rows_by_node.entry(row.node).or_default() += 1);
+        for row in rows {
+            *self.rows_by_node.entry(row.node).or_default() += 1;
+        }
+
         self.ids.insert(
             id.into(),
-            Seen {
+            RosterEntry {
                 version,
                 nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect(),
             },
@@ -73,13 +77,14 @@ impl Roster {
             .ids
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let mut count = Count::default();
-        for (_, seen) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
+        for (_, entry) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
             count.ids += 1;
-            count.unknown += u64::from(!seen.nodes.iter().any(|(node, _)| is_up(*node)));
-            seen.nodes
-                .iter()
-                .for_each(|(node, _)| *count.by_node.entry(*node).or_default() += 1);
+            count.unknown += u64::from(!entry.nodes.iter().any(|(node, _)| is_up(*node)));
+            for (node, _) in &entry.nodes {
+                *count.by_node.entry(*node).or_default() += 1;
+            }
         }
+
         count
     }
 
@@ -92,11 +97,12 @@ impl Roster {
         if away.is_empty() {
             return Vec::new();
         }
-        let is_over =
+
+        let has_timed_out =
             |(node, ttl_ms): &(NodeId, u64)| is_abandoned(*ttl_ms, away.get(node).copied());
         self.ids
             .iter()
-            .filter(|(_, seen)| seen.nodes.iter().any(is_over))
+            .filter(|(_, entry)| entry.nodes.iter().any(has_timed_out))
             .map(|(id, _)| id.clone())
             .collect()
     }

@@ -7,20 +7,20 @@ use std::num::NonZeroU64;
 use super::Row;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum RowState {
     /// A row with this digest is stored.
     Stored(u64),
     /// This node is reading or writing the row, or that failed.
     Checking,
     /// The next renewal must check the stored row.
-    Doubted,
+    Unverified,
 }
 
 #[derive(Debug)]
 struct Entry {
     until_ms: u64,
-    known: Known,
-    /// The device or token whose share it counts in.
+    state: RowState,
+    /// The device or token against whose limit this id counts.
     holder: Option<NonZeroU64>,
 }
 
@@ -47,27 +47,27 @@ impl Table {
     pub fn renew(&mut self, id: &str, row: &Row, now_ms: u64) -> bool {
         let until_ms = now_ms + row.ttl_ms;
         self.first_end_ms = self.first_end_ms.min(until_ms);
+
         let Some(entry) = self.entries.get_mut(id) else {
             self.entries.insert(
                 id.into(),
                 Entry {
                     until_ms,
-                    known: Known::Doubted,
+                    state: RowState::Unverified,
                     holder: None,
                 },
             );
             return false;
         };
+
         entry.until_ms = until_ms;
-        entry.known == Known::Stored(row.digest())
+        entry.state == RowState::Stored(row.digest())
     }
 
     /// Counts an id for the first holder that renews it.
     pub fn assign(&mut self, id: &str, holder: NonZeroU64) {
-        if let Some(entry) = self
-            .entries
-            .get_mut(id)
-            .filter(|entry| entry.holder.is_none())
+        if let Some(entry) = self.entries.get_mut(id)
+            && entry.holder.is_none()
         {
             entry.holder = Some(holder);
             *self.held.entry(holder).or_default() += 1;
@@ -78,54 +78,52 @@ impl Table {
         self.held.get(&holder).copied().unwrap_or(0)
     }
 
-    /// Call it before each read or write of this node's row.
+    /// The driver must call this before each read or write of this node's row.
     pub fn begin_check(&mut self, id: &str) {
-        self.set(id, Known::Checking);
+        self.set(id, RowState::Checking);
     }
 
     /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a
     /// later write.
     pub fn stored(&mut self, id: &str, row: &Row) {
-        if let Some(entry) = self
-            .entries
-            .get_mut(id)
-            .filter(|entry| entry.known == Known::Checking)
+        if let Some(entry) = self.entries.get_mut(id)
+            && entry.state == RowState::Checking
         {
-            entry.known = Known::Stored(row.digest());
+            entry.state = RowState::Stored(row.digest());
         }
     }
 
-    /// Another node may have removed this node's row.
+    /// Makes the next renewal check the stored row, because another node may have removed it.
     pub fn doubt(&mut self, id: &str) {
-        self.set(id, Known::Doubted);
+        self.set(id, RowState::Unverified);
     }
 
     /// The id has departed. Its entry ends now, so that it takes no room for the rest of its TTL.
     pub fn signed_off(&mut self, id: &str, now_ms: u64) {
         if let Some(entry) = self.entries.get_mut(id) {
-            entry.known = Known::Doubted;
+            entry.state = RowState::Unverified;
             entry.until_ms = now_ms;
             self.first_end_ms = self.first_end_ms.min(now_ms);
         }
     }
 
-    /// Another node may have removed any of this node's rows.
+    /// Applies [`Self::doubt`] to every id.
     pub fn doubt_all(&mut self) {
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.known = Known::Doubted);
-    }
-
-    fn set(&mut self, id: &str, known: Known) {
-        if let Some(entry) = self.entries.get_mut(id) {
-            entry.known = known;
+        for entry in self.entries.values_mut() {
+            entry.state = RowState::Unverified;
         }
     }
 
-    /// Takes this node's row as the watch shows it. A row without an entry is from before a
-    /// restart, or of a write that came late. It gets one TTL in which its device can renew.
-    pub fn observe(&mut self, id: &str, mine: Option<&Row>, now_ms: u64) {
-        match mine {
+    fn set(&mut self, id: &str, state: RowState) {
+        if let Some(entry) = self.entries.get_mut(id) {
+            entry.state = state;
+        }
+    }
+
+    /// Handles this node's row as the watch reports it. A row without an entry dates from before a
+    /// restart, or comes from a delayed write. It gets one TTL in which its device can renew.
+    pub fn observe(&mut self, id: &str, own_row: Option<&Row>, now_ms: u64) {
+        match own_row {
             None => self.doubt(id),
             Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),
             Some(_) => {}
@@ -137,6 +135,7 @@ impl Table {
         if now_ms < self.first_end_ms {
             return Vec::new();
         }
+
         self.first_end_ms = self
             .entries
             .values()
@@ -156,7 +155,8 @@ impl Table {
             .is_some_and(|entry| entry.until_ms <= now_ms)
     }
 
-    /// The row is removed. An id that has renewed meanwhile stays, and writes its row again.
+    /// Records that the row was removed. An id that has renewed meanwhile stays, and writes its row
+    /// again.
     pub fn released(&mut self, id: &str, now_ms: u64) {
         if self.is_due(id, now_ms)
             && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)

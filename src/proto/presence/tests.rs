@@ -58,7 +58,7 @@ fn written(old: &Object, write: Option<Write>) -> Object {
     };
     let memory = Memory {
         now_ms: 0,
-        just_begun: false,
+        has_just_started: false,
     };
     let Outcome::Applied { object, .. } = apply(
         Some(old),

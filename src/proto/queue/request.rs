@@ -74,7 +74,7 @@ pub struct Counts {
 impl Counts {
     /// Counts the jobs of one row by their state at `row.at`.
     pub fn of(row: &Row) -> Self {
-        let count = |state| row.states().filter(|it| *it == state).count() as u64;
+        let count = |state| row.states().filter(|other| *other == state).count() as u64;
         Self {
             ready: count(State::Ready),
             running: count(State::Running),

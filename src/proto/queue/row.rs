@@ -262,7 +262,7 @@ impl Head {
         const JOBS: &[u8] = br#","jobs":"#;
         let start = row
             .windows(JOBS.len())
-            .position(|it| it == JOBS)
+            .position(|window| window == JOBS)
             .and_then(|end| row.get(..end))?;
         serde_json::from_slice(&[start, b"}"].concat()).ok()
     }
@@ -286,8 +286,10 @@ impl Row {
 
     /// Returns `None` if the row has no jobs, in which case its key can be deleted.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        (!self.jobs.is_empty() || !self.dead.is_empty())
-            .then(|| serde_json::to_vec(self).unwrap_or_default())
+        if self.jobs.is_empty() && self.dead.is_empty() {
+            return None;
+        }
+        Some(serde_json::to_vec(self).unwrap_or_default())
     }
 
     /// Like [`Self::advance`], but also takes into account how far the nodes' clocks disagree.

@@ -161,7 +161,7 @@ pub enum JobCommand {
     RetryNow,
 }
 
-/// The jobs of a group to which an [`JobCommand`] applies.
+/// The jobs of a group to which a [`JobCommand`] applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TargetJobs {
     One(Tag),
@@ -344,7 +344,7 @@ impl Row {
                 let taken = self.take(next.lease_ms, tag, next.uses_a_try.into());
                 if taken.is_a_change() { taken } else { reported }
             }
-            Step::Order(order, which) => self.apply_command(*order, *which),
+            Step::Order(command, targets) => self.apply_command(*command, *targets),
             Step::Advance | Step::UndoTake { .. } => Reply::Nothing,
         };
 
@@ -455,10 +455,9 @@ impl Row {
             return Reply::Full;
         }
 
-        if let Some(first) = self
-            .jobs
-            .first_mut()
-            .filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some())
+        if let Some(first) = self.jobs.first_mut()
+            && Mutant::PutRenewsTheLease.is_on()
+            && first.take.is_some()
         {
             first.wait = first.wait.map(|wait| Span::new(self.at, wait.ms));
         }
@@ -540,9 +539,10 @@ impl Row {
                 return Reply::Nothing;
             }
             _ if job.failed => return Reply::Stale,
-            Report::Done => [&mut self.jobs, &mut self.dead]
-                .into_iter()
-                .for_each(|it| it.retain(|job| job.id != id)),
+            Report::Done => {
+                self.jobs.retain(|job| job.id != id);
+                self.dead.retain(|job| job.id != id);
+            }
             Report::Extend { lease_ms } => {
                 let Some(lease) = job.wait else {
                     return Reply::Stale;
@@ -599,9 +599,10 @@ impl Row {
         Reply::Noted
     }
 
-    fn apply_command(&mut self, order: JobCommand, which: TargetJobs) -> Reply {
-        let is_selected = |job: &Job| which == TargetJobs::All || which == TargetJobs::One(job.id);
-        if order == JobCommand::RetryNow {
+    fn apply_command(&mut self, command: JobCommand, targets: TargetJobs) -> Reply {
+        let is_selected =
+            |job: &Job| targets == TargetJobs::All || targets == TargetJobs::One(job.id);
+        if command == JobCommand::RetryNow {
             let is_delayed = |job: &Job| job.is_waiting(self.at) && job.lease().is_none();
             let delayed = self
                 .jobs
@@ -613,13 +614,13 @@ impl Row {
             };
         }
 
-        let list = if order == JobCommand::Cancel {
+        let list = if command == JobCommand::Cancel {
             &mut self.jobs
         } else {
             &mut self.dead
         };
         let selected = list.iter().filter(|job| is_selected(job)).count();
-        if order != JobCommand::Retry {
+        if command != JobCommand::Retry {
             list.retain(|job| !is_selected(job));
             return Reply::Ordered {
                 jobs: selected,
@@ -648,7 +649,7 @@ impl Row {
     /// be both in this row and in the archive, so one that is already live is not added again.
     fn revive(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] =
-            [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
+            [&self.jobs, &self.dead].map(|list| list.iter().any(|other| other.id == job.id));
         if !is_alive {
             if !self.group_has_room(&job, Reserve::None) || !(is_dead || self.row_has_room(&job)) {
                 return false;
@@ -665,7 +666,7 @@ impl Row {
                 ..job
             });
         }
-        self.dead.retain(|it| it.id != job.id);
+        self.dead.retain(|other| other.id != job.id);
         true
     }
 }

@@ -58,11 +58,11 @@ pub struct OfferContext {
 
 impl Entry {
     /// The time until the row is both ready and no longer reserved.
-    fn available_in_ms(&self, moment: &OfferContext) -> u64 {
+    fn available_in_ms(&self, context: &OfferContext) -> u64 {
         self.head
-            .ready_in_ms(moment.now_ms)
+            .ready_in_ms(context.now_ms)
             .unwrap_or(u64::MAX)
-            .max(self.reserved_until_ms.saturating_sub(moment.steady_ms))
+            .max(self.reserved_until_ms.saturating_sub(context.steady_ms))
     }
 }
 
@@ -128,17 +128,17 @@ impl Window {
     }
 
     /// Returns the oldest ready rows, and reserves those for which this node is the first owner.
-    pub fn offer(&mut self, moment: &OfferContext, limit: usize) -> Offer {
+    pub fn offer(&mut self, context: &OfferContext, limit: usize) -> Offer {
         let mut offer = Offer::default();
         let upcoming = self
             .rows
             .iter_mut()
-            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
         for ((ready, key), entry) in
-            upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0)
+            upcoming.filter(|(_, entry)| entry.available_in_ms(context) == 0)
         {
-            if moment.leads.contains(entry.partition) {
-                entry.reserved_until_ms = moment.steady_ms + RESERVATION_MS;
+            if context.leads.contains(entry.partition) {
+                entry.reserved_until_ms = context.steady_ms + RESERVATION_MS;
                 offer.own.push(key.clone());
             } else if offer.others.len() < limit {
                 offer.others.push((key.clone(), *ready));
@@ -153,33 +153,33 @@ impl Window {
 
     /// The partition whose first owner should get the next request for an offer. `None` if no row
     /// is ready.
-    pub fn preferred_partition(&self, moment: &OfferContext) -> Option<PartitionId> {
+    pub fn preferred_partition(&self, context: &OfferContext) -> Option<PartitionId> {
         let upcoming = self
             .rows
             .iter()
-            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        let available = upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0);
+            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
+        let available = upcoming.filter(|(_, entry)| entry.available_in_ms(context) == 0);
         let ((oldest_ms, _), oldest) = available.clone().next()?;
 
-        // Groups take turns, so none passes another row or is passed.
+        // Groups are served strictly in order, so a group neither passes another row nor is passed.
         let own = available
             .take(OVERTAKE_ROWS_MAX)
             .take_while(|((ready, key), _)| {
                 *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0)
             })
-            .find(|(_, entry)| moment.leads.contains(entry.partition));
+            .find(|(_, entry)| context.leads.contains(entry.partition));
         Some(own.map_or(oldest.partition, |(_, entry)| entry.partition))
     }
 
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at
     /// [`SKEW_MS`].
-    pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
+    pub fn next_offer_in_ms(&self, context: &OfferContext) -> u64 {
         let upcoming = self
             .rows
             .iter()
-            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        let own = upcoming.filter(|(_, entry)| moment.leads.contains(entry.partition));
-        own.map(|(_, entry)| entry.available_in_ms(moment))
+            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
+        let own = upcoming.filter(|(_, entry)| context.leads.contains(entry.partition));
+        own.map(|(_, entry)| entry.available_in_ms(context))
             .fold(SKEW_MS, u64::min)
     }
 }

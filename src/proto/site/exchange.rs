@@ -31,11 +31,11 @@ pub const PATH: &str = "/v1/site/exchange";
 const PARCEL_BYTES: usize = pace::BYTES_MAX;
 /// Has room for a parcel with the largest object, or a page of a comparison with the longest keys.
 pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
-/// Keys in one parcel.
+/// The most keys in one parcel.
 pub const KEYS_MAX: usize = 500;
-/// Differing keys that a comparison names for one bucket.
+/// The most differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
-/// The format level that every site takes. At level 4, records also have [notes](map::KeyedAdds).
+/// The format level that every site accepts. At level 4, records also have [notes](map::KeyedAdds).
 pub const LEVEL: Level = crate::migrate::LEVEL_ONE;
 /// Each correction of the offset between the sites' clocks is a change of the control state, so a
 /// smaller error stays.
@@ -47,8 +47,8 @@ const CONTEXT: &[u8] = b"site exchange";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame<T> {
     pub cluster: ClusterId,
-    /// In a call, the highest level that the caller takes. In a reply, the highest that both sites
-    /// take.
+    /// In a call, the highest level that the caller accepts. In a reply, the highest that both
+    /// sites accept.
     pub level: Level,
     pub body: T,
 }
@@ -80,25 +80,26 @@ pub struct Floors {
 }
 
 impl Floors {
-    /// None if the partition has changed owners since.
+    /// Returns the floor of a partition, or `None` if the partition has changed owners since.
     pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
-        self.by_partition
-            .get(usize::from(partition.0))
-            .copied()
-            .filter(|_| epoch <= self.layout)
+        if epoch > self.layout {
+            return None;
+        }
+        self.by_partition.get(usize::from(partition.0)).copied()
     }
 }
 
 /// A key to send, with the versions that its entries name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct ChangedKey {
     pub bucket: String,
     pub key: Blob,
     pub dots: Vec<Dot>,
 }
 
-impl Wanted {
-    /// The keys of a batch, each once. What came from the other site does not go back.
+impl ChangedKey {
+    /// Returns the distinct keys of a batch. Changes that came from the other site are not sent
+    /// back.
     pub fn of(changes: impl Iterator<Item = (String, Change)>) -> Vec<Self> {
         let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
         for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::Site) {
@@ -115,17 +116,17 @@ impl Wanted {
 /// Objects on their way to the other site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parcel {
-    pub objects: Vec<(Wanted, Object)>,
+    pub objects: Vec<(ChangedKey, Object)>,
     /// The sender's steady clock, by which the objects remember operations.
     pub steady_ms: u64,
 }
 
 impl Parcel {
-    /// A generous estimate.
+    /// A generous estimate of the parcel's size in bytes.
     pub fn approx_size(&self) -> usize {
         self.objects
             .iter()
-            .map(|(wanted, object)| wanted.key.0.len() + object.approx_size())
+            .map(|(item, object)| item.key.0.len() + object.approx_size())
             .sum()
     }
 }
@@ -145,6 +146,7 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
         };
         has_good_type && object.context.covers(sibling.dot)
     };
+
     object.context.is_canonical()
         && object.siblings.is_sorted_by(|one, next| one.dot < next.dot)
         && object.siblings.iter().all(is_sound)
@@ -155,13 +157,13 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
 /// each counter it removed. If it were purged and written again, the other site would forget that
 /// too, and a concurrent add would bring the whole count back.
 pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
-    map::resets_kept_until_ms(object)
-        .filter(|_| !Mutant::PurgeARemovedCounter.is_on())
-        .unwrap_or(0)
-        .saturating_sub(now_ms)
+    match map::resets_kept_until_ms(object) {
+        Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
+        Some(_) | None => 0,
+    }
 }
 
-/// What a received object changes here, for the sinks of this site.
+/// The changes that a received object causes at this site, for this site's sinks.
 pub fn changes(
     key: &Blob,
     held: &Object,
@@ -170,6 +172,7 @@ pub fn changes(
     logged_ms: u64,
 ) -> Vec<Change> {
     let merged = merge::merge(held, received, kind);
+
     let is_gone = |old: &&Sibling| {
         kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot)
     };
@@ -179,6 +182,7 @@ pub fn changes(
         .filter(is_gone)
         .map(|old| (old.stamp, old.dot))
         .collect();
+
     let new = merged
         .siblings
         .iter()
@@ -195,9 +199,9 @@ pub fn changes(
 
 /// A bucket as a site has it before a link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stock {
+pub struct OfferedBucket {
     pub definition: Definition,
-    /// No site reads it, but it has its place in the encoding.
+    /// No site reads this field, but it is part of the encoding.
     pub unused: bool,
     pub is_linked: bool,
 }
@@ -205,7 +209,7 @@ pub struct Stock {
 /// The status that a site sends every few seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Changes that the other site has not got.
+    /// The number of changes that the other site has not received.
     pub waiting: u64,
     pub oldest: Option<String>,
     /// Why the calling site cannot send or receive.
@@ -219,7 +223,7 @@ pub struct Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     pub rows: Vec<(Blob, u64)>,
-    /// The range includes this key. None: it reaches the end of the bucket.
+    /// The last key of the range, inclusive. `None` is the end of the bucket.
     pub until: Option<Blob>,
 }
 
@@ -236,29 +240,30 @@ pub struct Compared {
     pub keys_here: u64,
     pub keys_there: u64,
     pub differing: u64,
-    /// Some differing keys, and whether each has a value here and there.
+    /// Some differing keys, each with whether it has a value at this site and at the other.
     pub named: Vec<(Blob, bool, bool)>,
 }
 
 impl Compared {
     /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up
-    /// to there.
-    pub fn add(&mut self, mine: &Page, theirs: &Page) {
+    /// to its end.
+    pub fn add(&mut self, own: &Page, theirs: &Page) {
         let in_range =
             |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
-        let mut here = mine.rows.iter().take_while(in_range).peekable();
-        let mut there = theirs.rows.iter().peekable();
+        let mut local = own.rows.iter().take_while(in_range).peekable();
+        let mut remote = theirs.rows.iter().peekable();
         loop {
-            let order = match (here.peek(), there.peek()) {
+            let order = match (local.peek(), remote.peek()) {
                 (Some(one), Some(other)) => one.0.cmp(&other.0),
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let one = here.next_if(|_| order.is_le());
-            let other = there.next_if(|_| order.is_ge());
+            let one = local.next_if(|_| order.is_le());
+            let other = remote.next_if(|_| order.is_ge());
             let Some((key, _)) = one.or(other) else {
                 return;
             };
+
             self.keys_here += u64::from(one.is_some());
             self.keys_there += u64::from(other.is_some());
             self.differing += u64::from(one != other);
@@ -269,13 +274,13 @@ impl Compared {
         }
     }
 
-    /// As the other site sees it.
+    /// The same comparison from the point of view of the other site.
     #[must_use]
     pub fn reversed(self) -> Self {
         let named = self
             .named
             .into_iter()
-            .map(|(key, here, there)| (key, there, here))
+            .map(|(key, local, remote)| (key, remote, local))
             .collect();
         Self {
             keys_here: self.keys_there,
@@ -305,7 +310,7 @@ pub enum Call {
         lease_ms: u64,
     },
     /// Keys of the batch that did not fit its parcel, or must be read again.
-    Read(Vec<Wanted>),
+    Read(Vec<ChangedKey>),
     /// Asks whether the receiver's page of this range has this sum. Both sites expire values by
     /// `now_ms`.
     Compare {
@@ -327,7 +332,7 @@ pub enum Call {
     /// These keys of a batch were not merged. They must keep waiting when it is confirmed.
     Withhold {
         batch: String,
-        keys: Vec<Wanted>,
+        keys: Vec<ChangedKey>,
     },
     /// Uses up the invite, after the caller has checked what both sites hold. The secret with this
     /// hash replaces it.
@@ -338,12 +343,12 @@ pub enum Call {
     },
 }
 
-/// Variants are appended, never reordered.
+/// The response to a [`Call`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     Offer {
         terms: Terms,
-        stock: BTreeMap<String, Stock>,
+        stock: BTreeMap<String, OfferedBucket>,
     },
     Done,
     /// The answering site cannot call, so it requests a comparison in `wish`.
@@ -354,14 +359,14 @@ pub enum Reply {
     },
     Delivered {
         floors: Floors,
-        again: Vec<Wanted>,
+        again: Vec<ChangedKey>,
     },
     Parcel {
         batch: Option<String>,
         parcel: Parcel,
-        rest: Vec<Wanted>,
+        rest: Vec<ChangedKey>,
     },
-    /// None if the sums are equal.
+    /// The receiver's page, or `None` if the sums are equal.
     Page(Option<Page>),
     Contents(Contents),
 }
@@ -369,7 +374,7 @@ pub enum Reply {
 /// What one node reports to the others in its cluster, because only it talks to the other site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum News {
-    /// The other site's backlog, if it answered, and what went wrong.
+    /// The other site's backlog, if it responded, and what went wrong.
     Contact {
         theirs: Option<Report>,
         error: Option<String>,
@@ -379,21 +384,27 @@ pub enum News {
 }
 
 /// A lower bound on the difference of two clocks. The other was read between `sent_ms` and
-/// `back_ms` of this one.
-pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
+/// `received_ms` of this one.
+pub fn skew_ms(sent_ms: u64, received_ms: u64, theirs_ms: u64) -> u64 {
     sent_ms
         .saturating_sub(theirs_ms)
-        .max(theirs_ms.saturating_sub(back_ms))
+        .max(theirs_ms.saturating_sub(received_ms))
 }
 
 /// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The
-/// other clock was read between `sent_ms` and `back_ms` of this one.
-pub fn new_clock_offset(known_ms: i64, sent_ms: u64, back_ms: u64, theirs_ms: u64) -> Option<i64> {
-    let [sent, back] = [sent_ms, back_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
-    let is_ruled_out = skew_ms(sent, back, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;
+/// other clock was read between `sent_ms` and `received_ms` of this one.
+pub fn new_clock_offset(
+    known_ms: i64,
+    sent_ms: u64,
+    received_ms: u64,
+    theirs_ms: u64,
+) -> Option<i64> {
+    let [sent, received] =
+        [sent_ms, received_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
+    let is_ruled_out = skew_ms(sent, received, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;
     is_ruled_out.then(|| {
         theirs_ms
-            .wrapping_sub(sent_ms.midpoint(back_ms))
+            .wrapping_sub(sent_ms.midpoint(received_ms))
             .cast_signed()
     })
 }

@@ -24,14 +24,16 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Notes one key. Returns whether further keys can change a decision.
+    /// Records one key. Returns whether further keys can change a decision.
     pub fn note(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
         let value = object.live(now_ms).next();
         self.values |= value.is_some();
         self.deletes |= value.is_none();
+
         if kind != Kind::Map {
             return !self.values;
         }
+
         let (set_numbers, adds) = map::counter_parts(object);
         self.set_numbers |= set_numbers;
         self.adds |= adds;
@@ -65,15 +67,15 @@ pub enum Obstacle {
     Ttl,
 }
 
-/// None if the bucket may be linked.
-pub fn obstacle(here: Contents, there: Contents) -> Option<Obstacle> {
-    match (here.values, there.values) {
-        _ if here.ttl || there.ttl => Some(Obstacle::Ttl),
-        _ if here.is_empty() || there.is_empty() => None,
+/// Returns what prevents the link, or `None` if the bucket may be linked.
+pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
+    match (local.values, remote.values) {
+        _ if local.ttl || remote.ttl => Some(Obstacle::Ttl),
+        _ if local.is_empty() || remote.is_empty() => None,
         (false, false) => None,
         (false, true) => Some(Obstacle::OnlyDeletesHere),
         (true, false) => Some(Obstacle::OnlyDeletesThere),
-        (true, true) if here.set_numbers && there.adds || there.set_numbers && here.adds => {
+        (true, true) if local.set_numbers && remote.adds || remote.set_numbers && local.adds => {
             Some(Obstacle::Counters)
         }
         (true, true) => Some(Obstacle::ValuesOnBoth),
@@ -81,7 +83,7 @@ pub fn obstacle(here: Contents, there: Contents) -> Option<Obstacle> {
 }
 
 impl Obstacle {
-    /// With the remedy.
+    /// Describes the obstacle and its remedy.
     pub fn in_words(self, bucket: &str) -> String {
         let only_deletes = |site: &str| {
             format!(

@@ -1,5 +1,5 @@
-//! The code in the line of `ringfort site invite`: whom to call, whom to trust, and a secret that
-//! works once.
+//! The code that `ringfort site invite` prints. It holds the addresses to call, the authority to
+//! trust, and a secret that works once.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! The rules of a link, its stored form, and the decisions of the exchange.
 
-use super::exchange::{self, Compared, Floors, Frame, Page, Wanted};
+use super::exchange::{self, ChangedKey, Compared, Floors, Frame, Page};
 use super::invite::{self, Code};
 use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
 use crate::change_log::change::Cause;
@@ -160,7 +160,7 @@ fn stored_and_sent_forms_keep_their_bytes() {
         postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
         state
     );
-    let wanted = Wanted {
+    let wanted = ChangedKey {
         bucket: "a".to_owned(),
         key: blob("k"),
         dots: vec![dot(1)],
@@ -278,10 +278,10 @@ fn only_new_versions_are_logged_and_none_goes_back() {
         ..new[0].clone()
     };
     assert_eq!(
-        Wanted::of(new.into_iter().map(|change| ("a".to_owned(), change))),
+        ChangedKey::of(new.into_iter().map(|change| ("a".to_owned(), change))),
         []
     );
-    let wanted = Wanted::of(
+    let wanted = ChangedKey::of(
         [own.clone(), own]
             .into_iter()
             .map(|change| ("a".to_owned(), change)),

@@ -11,7 +11,7 @@ use crate::tasks::definition as task;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::schema;
 
-/// Signed URLs are long.
+/// The limit is generous because signed URLs are long.
 const FROM_BYTES_MAX: usize = 2048;
 /// Common servers refuse a longer header.
 const SECRET_BYTES_MAX: usize = 4096;
@@ -42,12 +42,12 @@ pub enum FileFormat {
 pub const FOOTER_ROWS_MAX: u32 = 50;
 const COLUMN_NAMES_BYTES_MAX: usize = 4096;
 
-/// Where the data of a table begins and ends, if the user says so.
+/// The user's options for where the data of a table begins and ends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableOptions {
     /// The names of the columns of a table without a header, separated by commas.
     pub no_header: Option<String>,
-    /// The rows at the end that are no data. With it, every other row is data.
+    /// The number of rows at the end that are not data. If it is set, all other rows are data.
     pub skip_footer: Option<u32>,
 }
 
@@ -58,10 +58,12 @@ impl TableOptions {
                 "skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows"
             ));
         }
-        let is_wrong = |names: &String| {
-            names.len() > COLUMN_NAMES_BYTES_MAX || names.split(',').any(|it| it.trim().is_empty())
+
+        let is_invalid = |names: &String| {
+            names.len() > COLUMN_NAMES_BYTES_MAX
+                || names.split(',').any(|name| name.trim().is_empty())
         };
-        if self.no_header.as_ref().is_some_and(is_wrong) {
+        if self.no_header.as_ref().is_some_and(is_invalid) {
             return Err(format!(
                 "no_header: name each column, as in `id,name`, with at most {COLUMN_NAMES_BYTES_MAX} bytes"
             ));
@@ -90,7 +92,7 @@ pub struct Definition {
     pub max_removed: u8,
 }
 
-/// A definition in JSON.
+/// What a source imports, and on which schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "SourceDefinition", extend("required" = ["from", "bucket"]))]
@@ -112,7 +114,7 @@ pub struct Document {
     /// The names of the columns of a table without a header, separated by commas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_header: Option<String>,
-    /// The rows at the end that are no data. With it, every other row is data.
+    /// The number of rows at the end that are not data. If it is set, all other rows are data.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(max = 50))]
     pub skip_footer: Option<u32>,
@@ -138,10 +140,11 @@ impl Mode {
 impl Document {
     /// Checks the fields and fills in the defaults. The error names the field.
     pub fn parse(&self) -> Result<Definition, Refused> {
-        check_bucket_name(&self.bucket).map_err(|wrong| invalid("bucket", wrong))?;
+        check_bucket_name(&self.bucket).map_err(|error| invalid("bucket", error))?;
         if restore::is_marker(&self.bucket) {
             return Err(invalid("bucket", "this name is reserved for restores"));
         }
+
         for (field, text) in [
             ("key", &self.key),
             ("encoding", &self.encoding),
@@ -157,11 +160,12 @@ impl Document {
                 ));
             }
         }
+
         let percent = self
             .max_removed
             .map_or(Ok(MAX_REMOVED_DEFAULT), u8::try_from)
             .ok()
-            .filter(|it| *it <= 100);
+            .filter(|percent| *percent <= 100);
         let definition = Definition {
             from: self.from.clone(),
             bucket: self.bucket.clone(),
@@ -179,11 +183,13 @@ impl Document {
             max_removed: percent
                 .ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
         };
+
         definition.check_from()?;
         definition
             .table
             .check()
-            .map_err(|why| Reason::Invalid.because(why))?;
+            .map_err(|reason| Reason::Invalid.because(reason))?;
+
         let secret = self.secret.as_ref().map_or("", Secret::reveal);
         if secret.len() > SECRET_BYTES_MAX
             || !secret
@@ -198,6 +204,7 @@ impl Document {
         if !secret.is_empty() && definition.origin().is_none() {
             return Err(invalid("secret", "goes with a URL only"));
         }
+
         Ok(definition)
     }
 
@@ -209,12 +216,14 @@ impl Document {
                 "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket",
             )
         })?;
+
         if self.every.is_some() == self.cron.is_some() {
             return Err(invalid(
                 "schedule",
                 "give exactly one of `every` and `cron`",
             ));
         }
+
         let task = task::Document {
             every: self.every.clone(),
             cron: self.cron.clone(),
@@ -247,6 +256,7 @@ impl Definition {
                 format!("give a URL or a file in one line of at most {FROM_BYTES_MAX} bytes"),
             ));
         }
+
         match self.origin() {
             None if self.from.contains("://") => {
                 Err(invalid("from", "a URL begins with http:// or https://"))
@@ -270,9 +280,10 @@ impl Definition {
 
     /// `from` without a URL's query, which may hold a secret.
     pub fn public_from(&self) -> &str {
-        self.origin()
-            .and_then(|_| self.from.split(['?', '#']).next())
-            .unwrap_or(&self.from)
+        if self.origin().is_none() {
+            return &self.from;
+        }
+        self.from.split(['?', '#']).next().unwrap_or(&self.from)
     }
 
     /// Reverses [`Document::parse`] and [`Document::task`].

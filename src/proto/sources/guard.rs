@@ -10,7 +10,7 @@ const WRONG_FILE_PERCENT: u8 = 50;
 
 /// Why a run did not succeed. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Trouble {
+pub enum ImportFailure {
     Unreachable,
     NotReady,
     Denied,
@@ -29,8 +29,8 @@ pub enum Trouble {
     ColumnGone,
 }
 
-impl Trouble {
-    /// For alarms, ledgers and bundles, so it quotes nothing of the file.
+impl ImportFailure {
+    /// Describes the problem for alarms, ledgers and bundles, so it quotes nothing of the file.
     pub fn text(self) -> &'static str {
         match self {
             Self::Unreachable => "the file cannot be reached",
@@ -80,7 +80,7 @@ impl Trouble {
         )
     }
 
-    /// Whether the file's rows are stored all the same.
+    /// Whether the file's rows are stored despite this problem.
     pub fn stores_rows(self) -> bool {
         matches!(self, Self::RejectedRows | Self::TooManyGone)
     }
@@ -101,19 +101,19 @@ pub struct Comparison {
 
 impl Comparison {
     /// Why the mirror needs an approval before it follows this file.
-    pub fn objection(&self, max_removed: u8) -> Option<Trouble> {
+    pub fn objection(&self, max_removed: u8) -> Option<ImportFailure> {
         // One row may always be removed, or a small bucket could never lose any.
         let exceeds =
             |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
         let rules = [
-            (self.rows == 0, Trouble::Empty),
-            (self.lost_newline, Trouble::LastLineCut),
+            (self.rows == 0, ImportFailure::Empty),
+            (self.lost_newline, ImportFailure::LastLineCut),
             (
                 exceeds(max_removed.max(WRONG_FILE_PERCENT)),
-                Trouble::MostRowsGone,
+                ImportFailure::MostRowsGone,
             ),
-            (self.rejected > 0, Trouble::RejectedRows),
-            (exceeds(max_removed), Trouble::TooManyGone),
+            (self.rejected > 0, ImportFailure::RejectedRows),
+            (exceeds(max_removed), ImportFailure::TooManyGone),
         ];
         rules
             .into_iter()

@@ -12,18 +12,18 @@ use crate::control::secret::Secret;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::{Definition, TableOptions};
-use crate::sources::guard::Trouble;
+use crate::sources::guard::ImportFailure;
 use crate::tasks::definition as task;
 use crate::tasks::ledger::{End, Outcome};
 use crate::tasks::state::Task;
 use ringfort_base::codec;
 use ringfort_base::shared::Shared;
 
-/// Runs that a source keeps. The ledger of its task has older ones.
+/// The number of runs that a source keeps. The ledger of its task has older ones.
 pub const RUNS_KEPT: usize = 20;
 const BEFORE_COLUMNS: &str = "\ncolumns: ";
 
-/// Misses in a row that raise the alarm in the smallest clusters.
+/// The number of consecutive misses that raise the alarm in the smallest clusters.
 const MISSES_MIN: usize = 3;
 
 pub type Sources = BTreeMap<String, Shared<Source>>;
@@ -36,10 +36,10 @@ pub struct Source {
     /// Rises with each change of the definition.
     pub revision: u64,
     pub secret: Option<Secret>,
-    /// The oldest first, one for each tick.
+    /// The latest runs, oldest first, one for each tick.
     pub runs: Vec<Run>,
     /// What went wrong in the last try that got further than a miss.
-    pub failed: Option<Trouble>,
+    pub failed: Option<ImportFailure>,
     /// Misses since that try.
     pub misses: u32,
     pub memory: Memory,
@@ -90,8 +90,8 @@ pub struct Run {
     pub counts: Counts,
     /// The file was the same as before, so its rows were not read.
     pub same_file: bool,
-    pub trouble: Option<Trouble>,
-    /// May quote the file.
+    pub trouble: Option<ImportFailure>,
+    /// Details of the result, which may quote the file.
     pub detail: String,
 }
 
@@ -99,7 +99,7 @@ pub struct Run {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub fence: u64,
-    /// Of the definition that the try followed.
+    /// The revision of the definition that the try followed.
     pub revision: u64,
     pub run: Run,
     /// For the task's ledger.
@@ -147,7 +147,7 @@ pub enum SourceCommand {
 pub struct Put {
     pub definition: Definition,
     pub task: task::Definition,
-    /// None keeps the stored one unless the origin changes. An empty one removes it.
+    /// `None` keeps the stored secret unless the origin changes. An empty secret removes it.
     pub secret: Option<Secret>,
     /// A new source starts paused instead of running at once.
     pub paused: bool,
@@ -171,15 +171,14 @@ impl fmt::Display for Counts {
 }
 
 impl Run {
-    /// Keeps what the run did to the columns behind `detail`, because the stored form has no field
-    /// for it.
+    /// Appends the run's changes of columns to `detail`, because the stored form has no field for
+    /// them.
     pub fn set_columns(&mut self, columns: Option<&str>) {
         self.detail = self.detail.replace(BEFORE_COLUMNS, " ");
-        self.detail.extend(
-            columns
-                .into_iter()
-                .flat_map(|columns| [BEFORE_COLUMNS, columns]),
-        );
+        if let Some(columns) = columns {
+            self.detail.push_str(BEFORE_COLUMNS);
+            self.detail.push_str(columns);
+        }
     }
 
     /// The text that may quote the file, and what the run did to the columns.
@@ -192,10 +191,10 @@ impl Run {
     }
 
     pub fn outcome(&self) -> Outcome {
-        self.trouble.map_or(Outcome::Ok, Trouble::outcome)
+        self.trouble.map_or(Outcome::Ok, ImportFailure::outcome)
     }
 
-    /// For the ledger, so it quotes nothing of the file.
+    /// Summarizes the run for the ledger, so it quotes nothing of the file.
     pub fn note(&self) -> String {
         match self.trouble {
             None => self.counts.to_string(),
@@ -223,14 +222,18 @@ impl Source {
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
         // A user who may define a source must not obtain its secret by pointing it at their own
         // server.
-        let kept = self
-            .secret
-            .take()
-            .filter(|_| definition.origin() == self.definition.origin());
+        let stored = self.secret.take();
+        let kept = if definition.origin() == self.definition.origin() {
+            stored
+        } else {
+            None
+        };
         self.secret = secret.or(kept).filter(|secret| !secret.reveal().is_empty());
+
         if definition != self.definition {
-            (self.definition, self.revision, self.memory) =
-                (definition, self.revision + 1, Memory::default());
+            self.definition = definition;
+            self.revision += 1;
+            self.memory = Memory::default();
         }
     }
 
@@ -246,16 +249,14 @@ impl Source {
     ) {
         if run.outcome() == Outcome::Missed {
             self.misses = self.misses.saturating_add(1);
-            if let Some(imported) = self
-                .memory
-                .imported
-                .as_mut()
-                .filter(|it| it.fence + 1 == fence)
+            if let Some(imported) = &mut self.memory.imported
+                && imported.fence + 1 == fence
             {
                 imported.fence = fence;
             }
         } else {
-            (self.failed, self.misses) = (run.trouble, 0);
+            self.failed = run.trouble;
+            self.misses = 0;
             if revision == self.revision {
                 // An approval that came while the try ran is newer than what the try knows.
                 let is_approved_since =
@@ -271,6 +272,7 @@ impl Source {
                 };
             }
         }
+
         self.runs.pop_if(|last| last.tick_ms == run.tick_ms);
         self.runs.push(run);
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_KEPT));
@@ -281,24 +283,26 @@ impl Source {
         self.memory
             .imported
             .as_ref()
-            .filter(|it| it.fence + 1 == fence && it.bucket == bucket)
+            .filter(|imported| imported.fence + 1 == fence && imported.bucket == bucket)
     }
 
-    /// Why the source needs an operator. A few misses do not: the file may be on another machine.
-    pub fn failure(&self, task: &Task, members: usize) -> Option<Trouble> {
+    /// Returns why the source needs an operator, if it does. A few misses do not count, because the
+    /// file may be on another machine.
+    pub fn failure(&self, task: &Task, members: usize) -> Option<ImportFailure> {
         let last_row = task
             .rows
             .all()
             .iter()
             .rfind(|row| row.end.outcome != Outcome::Skipped);
         if last_row.is_some_and(|row| row.end.outcome == Outcome::Unknown) {
-            return Some(Trouble::Interrupted);
+            return Some(ImportFailure::Interrupted);
         }
+
         let keeps_missing = self.misses as usize >= MISSES_MIN.max(members + 1);
-        self.runs
-            .last()
-            .filter(|_| keeps_missing)
-            .map_or(self.failed, |run| run.trouble)
+        match self.runs.last() {
+            Some(run) if keeps_missing => run.trouble,
+            Some(_) | None => self.failed,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::kv::bucket;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::Document;
-use crate::sources::guard::{Comparison, Trouble};
+use crate::sources::guard::{Comparison, ImportFailure};
 use crate::sources::state::{
     Counts, Imported, Memory, Put, RUNS_KEPT, Report, Run, Source, SourceCommand,
 };
@@ -97,7 +97,12 @@ fn begin(state: &mut State, tick_ms: u64) -> u64 {
     state.source("s").unwrap().1.fence
 }
 
-fn report(fence: u64, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) -> SourceCommand {
+fn report(
+    fence: u64,
+    tick_ms: u64,
+    trouble: Option<ImportFailure>,
+    memory: Memory,
+) -> SourceCommand {
     let counts = Counts {
         added: 1,
         changed: 2,
@@ -115,7 +120,7 @@ fn report(fence: u64, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) ->
         detail: "d".to_owned(),
     };
     let end = End::new(run.outcome(), "note", tick_ms);
-    let is_last = !trouble.is_some_and(Trouble::may_pass);
+    let is_last = !trouble.is_some_and(ImportFailure::may_pass);
     SourceCommand::Report {
         name: "s".to_owned(),
         report: Box::new(Report {
@@ -129,7 +134,7 @@ fn report(fence: u64, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) ->
     }
 }
 
-fn run(state: &mut State, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) {
+fn run(state: &mut State, tick_ms: u64, trouble: Option<ImportFailure>, memory: Memory) {
     let fence = begin(state, tick_ms);
     apply(state, report(fence, tick_ms, trouble, memory)).unwrap();
 }
@@ -255,7 +260,7 @@ fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
     run(
         &mut state,
         20,
-        Some(Trouble::Unreachable),
+        Some(ImportFailure::Unreachable),
         Memory::default(),
     );
     assert!(source(&state).imported(3, BucketId(7)).is_some());
@@ -263,7 +268,7 @@ fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
     run(
         &mut state,
         20,
-        Some(Trouble::Unreachable),
+        Some(ImportFailure::Unreachable),
         Memory::default(),
     );
     assert!(source(&state).imported(5, BucketId(7)).is_none());
@@ -287,7 +292,7 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
         run(
             &mut state,
             10,
-            Some(Trouble::Unreachable),
+            Some(ImportFailure::Unreachable),
             Memory::default(),
         );
         assert_eq!(
@@ -295,7 +300,7 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
             [misses >= 3, misses >= 4]
         );
     }
-    run(&mut state, 10, Some(Trouble::Empty), held());
+    run(&mut state, 10, Some(ImportFailure::Empty), held());
     assert!(
         state.source("s").unwrap().1.run.is_none(),
         "the same file needs no second try"
@@ -303,13 +308,17 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
     run(
         &mut state,
         20,
-        Some(Trouble::Unreachable),
+        Some(ImportFailure::Unreachable),
         Memory::default(),
     );
-    assert_eq!(failure(&state, 3), Some(Trouble::Empty));
+    assert_eq!(failure(&state, 3), Some(ImportFailure::Empty));
     let fence = begin(&mut state, 20);
     assert!(apply(&mut state, approve(3)).is_err() && apply(&mut state, approve(2)).is_ok());
-    apply(&mut state, report(fence, 20, Some(Trouble::Empty), held())).unwrap();
+    apply(
+        &mut state,
+        report(fence, 20, Some(ImportFailure::Empty), held()),
+    )
+    .unwrap();
     assert_eq!(
         (source(&state).memory.held, source(&state).memory.approved),
         (None, Some([2; 32]))
@@ -344,13 +353,16 @@ fn the_guard_objects_by_the_share_of_vanished_rows() {
     );
     assert_eq!(
         [judge(100, 11, 10), judge(100, 50, 10), judge(100, 2, 0)],
-        [Some(Trouble::TooManyGone); 3]
+        [Some(ImportFailure::TooManyGone); 3]
     );
     assert_eq!(
         [judge(100, 51, 10), judge(100, 81, 80)],
-        [Some(Trouble::MostRowsGone); 2]
+        [Some(ImportFailure::MostRowsGone); 2]
     );
-    assert_eq!(Comparison::default().objection(100), Some(Trouble::Empty));
+    assert_eq!(
+        Comparison::default().objection(100),
+        Some(ImportFailure::Empty)
+    );
 }
 
 #[test]
@@ -359,7 +371,7 @@ fn the_stored_bytes_stay() {
     run(
         &mut state,
         10,
-        Some(Trouble::TooManyGone),
+        Some(ImportFailure::TooManyGone),
         Memory {
             approved: Some([3; 32]),
             imported: imported(1).imported,
@@ -377,7 +389,7 @@ fn the_stored_bytes_stay() {
             at_ms: 9,
         },
         approve(2),
-        report(1, 10, Some(Trouble::Empty), imported(1)),
+        report(1, 10, Some(ImportFailure::Empty), imported(1)),
     ];
     let bytes = [
         postcard::to_vec(&state.sections.sources).unwrap(),

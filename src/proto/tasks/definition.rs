@@ -10,11 +10,13 @@ use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
 use ringfort_base::{schema, units};
 
-/// Intervals: a takeover fits into the shortest, and the ledger keeps a row for the longest.
+/// The allowed intervals. A takeover fits into the shortest, and the ledger keeps a row for the
+/// longest.
 const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
-/// `late` and `limit` of a task.
+/// The allowed values of a task's `late` and `limit`.
 const TASK_DURATION_MS: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
-/// Tries of one run. The pause doubles with each, to more than eight minutes before the last.
+/// The most tries of one run. The pause doubles with each, to more than eight minutes before the
+/// last.
 const TASK_TRIES_MAX: u32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +43,7 @@ pub enum On {
     Each,
 }
 
-/// What a tick does while the last run goes on.
+/// What happens to a tick while the previous run is still in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Overlap {
@@ -50,7 +52,7 @@ pub enum Overlap {
     Wait,
 }
 
-/// A definition in JSON.
+/// The schedule and options of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "TaskDefinition")]
@@ -97,6 +99,7 @@ impl Document {
                 ));
             }
         }
+
         let tries = self.tries.unwrap_or(3);
         if !(1..=TASK_TRIES_MAX).contains(&tries) {
             return Err(TaskError::invalid(
@@ -104,6 +107,7 @@ impl Document {
                 format!("{tries} is not between 1 and {TASK_TRIES_MAX}"),
             ));
         }
+
         Ok(Definition {
             schedule: self.schedule()?,
             on: self.on.unwrap_or_default(),
@@ -187,6 +191,7 @@ pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Resul
     if range.contains(&ms) {
         return Ok(ms);
     }
+
     let least = units::short_duration(*range.start());
     let most = units::short_duration(*range.end());
     Err(TaskError::invalid(

@@ -25,8 +25,10 @@ fn exit_of(note: &str) -> Option<String> {
             .parse::<u8>()
             .ok()
     };
-    let status = number("exit status: ").map(|status| format!("ended with exit status {status}"));
-    status.or_else(|| number("signal: ").map(|signal| format!("was ended by signal {signal}")))
+    if let Some(status) = number("exit status: ") {
+        return Some(format!("ended with exit status {status}"));
+    }
+    number("signal: ").map(|signal| format!("was ended by signal {signal}"))
 }
 
 /// Describes how a run ended without quoting the program.
@@ -36,8 +38,9 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
         .split(' ')
         .next()
         .and_then(|word| word.parse::<u16>().ok())
-        .filter(|it| (300..600).contains(it));
-    let words = match (outcome, status) {
+        .filter(|status| (300..600).contains(status));
+
+    let text = match (outcome, status) {
         (Outcome::Ok | Outcome::Skipped, _) => return None,
         (Outcome::Failed, Some(status)) if is_called => {
             return Some(format!("its program answered {status}"));
@@ -53,10 +56,11 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
         (Outcome::Missed, _) if is_called => "no machine reached its program in time",
         (Outcome::Missed, _) => "no program took the run in time",
     };
-    Some(words.to_owned())
+    Some(text.to_owned())
 }
 
-/// Why the task is failing. A paused task is not, because the operator knows.
+/// Returns why the task is failing, if it is. A paused task never counts as failing, because the
+/// operator already knows of it.
 pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
     if task.paused {
         return None;
@@ -68,7 +72,8 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         .rev()
         .map(|row| &row.end)
         .filter(|end| end.outcome != Outcome::Skipped);
-    let words = |end: &End| reason(&task.definition, end.outcome, &end.note);
+    let describe = |end: &End| reason(&task.definition, end.outcome, &end.note);
+
     if task.definition.is_always() {
         let is_recent_failure = |end: &&End| {
             end.outcome == Outcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS
@@ -83,24 +88,27 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         if task.current().is_none() && now_ms.abs_diff(since_ms) >= WITHOUT_PROGRAM_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }
+
         return ends
             .take_while(is_recent_failure)
             .nth(RESTARTS - 1)
-            .and_then(words);
+            .and_then(describe);
     }
+
     let unreached = task.run.as_ref().filter(|run| {
         // A try that has run for a while has reached its program.
         let is_running = run
             .current
             .as_ref()
-            .is_some_and(|it| now_ms.saturating_sub(it.began_ms) > UNREACHED_MS / 6);
+            .is_some_and(|current| now_ms.saturating_sub(current.began_ms) > UNREACHED_MS / 6);
         let is_late = now_ms.saturating_sub(run.tick_ms) > UNREACHED_MS;
         is_late && !is_running && run.last_try.is_none() && !run.end.note.is_empty()
     });
+
     unreached
         .map(|run| &run.end)
         .or_else(|| ends.next())
-        .and_then(words)
+        .and_then(describe)
 }
 
 #[cfg(test)]

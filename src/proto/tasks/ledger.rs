@@ -8,8 +8,8 @@ use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
 use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
 
-/// Rows of a task that may wait for the ledger's bucket. While it takes no writes, further rows are
-/// summed into one.
+/// The most rows of a task that wait for the ledger's bucket. While that bucket accepts no writes,
+/// further rows are summed into one.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. No bucket of a user can have this name, and no request for values
@@ -19,7 +19,7 @@ pub const BUCKET: &str = "~runs";
 /// it.
 pub const BEFORE_OUTPUT: &str = "\noutput:\n";
 
-/// The format of a row in it.
+/// The format version of a row in [`BUCKET`].
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"ledger row";
 
@@ -32,7 +32,7 @@ pub enum Outcome {
     Unknown,
     /// No work began.
     Missed,
-    /// The definition or a pause left it out.
+    /// The tick was left out because of the definition or a pause.
     Skipped,
 }
 
@@ -78,7 +78,7 @@ impl End {
 pub struct Try {
     pub holder: Holder,
     pub fence: u64,
-    /// From 1.
+    /// The number of this try within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
     /// The last holder of this run that fell silent.
@@ -96,7 +96,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Its value in the bucket. `node` is set for a task that runs on each node.
+    /// Encodes the row as a value for [`BUCKET`]. `node` is set for a task that runs on each node.
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, &(self, node))
     }
@@ -125,6 +125,7 @@ impl Rows {
         if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_KEPT {
             return;
         }
+
         let next = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
         if let Some(sum) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
             let ticks = Ticks {

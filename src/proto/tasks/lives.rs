@@ -1,6 +1,6 @@
-//! The lives that may hold ids of registers. A row names its holder, and this table says whether
-//! that life continues. So one command frees all ids of a dead program, and no row changes before a
-//! rival asks for it.
+//! The program sessions ([`Life`]) that may hold ids of registers. A row names its holder, and this
+//! table records whether that session continues. So one command frees all ids of a dead program,
+//! and no row changes before another program requests it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,22 +11,22 @@ use super::program::Life;
 use ringfort_base::id::BucketId;
 
 pub(super) const ENROLLED_MAX: usize = 1000;
-/// Retired lives whose heartbeats are refused. An older one could enrol again, but gets no id back
-/// that has moved.
+/// The most retired sessions whose heartbeats are refused. An older one could enrol again, but gets
+/// no id back that has moved.
 const RETIRED_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lives {
-    /// By the text of the life.
+    /// The enrolled sessions, by the text form of their [`Life`].
     enrolled: BTreeMap<String, Enrolment>,
-    /// Their random numbers, the oldest first.
+    /// The random numbers of the retired sessions, oldest first.
     retired: VecDeque<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     pub life: Life,
-    /// Used if the leader knows no newer one.
+    /// The program's URL, which is used if the leader knows no newer one.
     pub url: Option<String>,
     /// The registers in which it has asked for an id.
     pub registers: BTreeSet<BucketId>,
@@ -59,6 +59,7 @@ impl Lives {
         if self.is_retired(&life) {
             return Err(TaskError::LifeOver(life.name));
         }
+
         let text = life.to_string();
         if self.enrolled.len() >= ENROLLED_MAX && !self.enrolled.contains_key(&text) {
             return Err(TaskError::Full {
@@ -66,6 +67,7 @@ impl Lives {
                 max: ENROLLED_MAX,
             });
         }
+
         self.enrolled
             .entry(text)
             .or_insert(Enrolment {
@@ -89,18 +91,19 @@ impl Lives {
     }
 
     pub(crate) fn retire_all_of(&mut self, register: BucketId) {
-        let of_it = self
+        let sessions: Vec<Life> = self
             .enrolled
             .values()
-            .filter(|enrolment| enrolment.registers.contains(&register));
-        of_it
+            .filter(|enrolment| enrolment.registers.contains(&register))
             .map(|enrolment| enrolment.life.clone())
-            .collect::<Vec<_>>()
-            .iter()
-            .for_each(|life| self.retire(life));
+            .collect();
+
+        for session in &sessions {
+            self.retire(session);
+        }
     }
 
-    /// A register was removed.
+    /// Forgets a removed register, and the sessions that were enrolled in no other.
     pub(crate) fn forget(&mut self, register: BucketId) {
         self.enrolled.retain(|_, enrolment| {
             enrolment.registers.remove(&register);

@@ -1,5 +1,5 @@
-//! Programs beside the nodes. A *life* names one process of a program, so two processes with one
-//! name are never taken for one.
+//! Programs that run beside the nodes. A [`Life`] identifies a program session, which is one
+//! process of a program, so two processes with the same name are never confused.
 
 use std::collections::BTreeMap;
 
@@ -8,32 +8,33 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::limits::{NODE_TIMEOUT_MS, TIMEOUT_MS};
 
-/// Programs that the leader keeps in memory.
+/// The most programs that the leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
-/// Bytes of a program's name: that of a task, and a suffix.
+/// The longest name of a program. It has room for the name of a task and a suffix.
 const PROGRAM_NAME_BYTES_MAX: usize = 80;
 /// How long a silent program stays in the list, for an operator who looks for it.
 const PROGRAM_LISTED_MS: u64 = 60_000;
 
-/// One process of a program. Its text has all three fields, so it stays good at any node and under
-/// any leader.
+/// A program session: one process of a program. Its text form has all three fields, so it stays
+/// valid at any node and under any leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
     pub name: String,
-    /// How long it may be silent before another gets its work.
+    /// The heartbeat timeout: how long the program may be silent before another gets its work.
     pub patience_ms: u64,
     pub random: u64,
 }
 
 impl Life {
     pub fn new(name: &str, patience_ms: u64, random: u64) -> Result<Self, TaskError> {
-        let is_good = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
-        if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_good) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
+        if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
             let rule = format!(
                 "a program's name has 1 to {PROGRAM_NAME_BYTES_MAX} of A-Z a-z 0-9 . _ @ -"
             );
             return Err(TaskError::invalid("name", rule));
         }
+
         Ok(Self {
             name: name.to_owned(),
             patience_ms,
@@ -68,9 +69,9 @@ impl std::fmt::Display for Life {
 /// The node or program that runs a try.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// The name of the node that calls, or that the program asked.
+    /// The name of the node that calls the task, or to which the program sent its request.
     pub node: String,
-    /// None where the node calls.
+    /// The program's session, or `None` if the node calls the task itself.
     pub life: Option<Life>,
     /// Identifies one wait for a try, so that a node whose response was lost gets the same try when
     /// it asks again.
@@ -94,11 +95,11 @@ impl std::fmt::Display for Holder {
     }
 }
 
-/// What a heartbeat says of a program.
+/// The description of a program in its heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub life: Life,
-    /// The name of the node that it asked.
+    /// The name of the node that received the heartbeat.
     pub node: String,
     /// Where it listens, for display.
     pub url: Option<String>,
@@ -112,6 +113,7 @@ impl Programs {
     pub(super) fn beat(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
         let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.patience_ms;
         let name = program.life.name.clone();
+
         match self.0.get(&name) {
             Some((known, _)) if known.life == program.life => {
                 program.url = program.url.or_else(|| known.url.clone())
@@ -128,11 +130,12 @@ impl Programs {
             }
             Some(_) | None => {}
         }
+
         self.0.insert(name, (program, now_ms));
         Ok(())
     }
 
-    /// Milliseconds since the last heartbeat of a life.
+    /// The milliseconds since the last heartbeat of a session.
     pub(super) fn silence_ms(&self, life: &Life, now_ms: u64) -> Option<u64> {
         let (_, beat_ms) = self
             .0
@@ -142,15 +145,14 @@ impl Programs {
     }
 
     pub(super) fn url(&self, life: &Life) -> Option<String> {
-        self.0
-            .get(&life.name)
-            .filter(|(known, _)| known.life == *life)?
-            .0
-            .url
-            .clone()
+        let (program, _) = self.0.get(&life.name)?;
+        if program.life != *life {
+            return None;
+        }
+        program.url.clone()
     }
 
-    /// Frees the name of a life that is over.
+    /// Frees the name of a session that has ended.
     pub(super) fn forget(&mut self, life: &Life) {
         if self
             .0
@@ -161,11 +163,12 @@ impl Programs {
         }
     }
 
-    /// Each with the milliseconds since its last heartbeat.
+    /// Lists the recently active programs, each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
         self.0.retain(|_, (known, beat_ms)| {
             now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS
         });
+
         self.0
             .values()
             .map(|(known, beat_ms)| (known.clone(), now_ms.saturating_sub(*beat_ms)))

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats
-/// wait.
+/// The most ticks of a cron expression that one row counts. They are computed one by one while
+/// heartbeats wait.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
@@ -25,7 +25,7 @@ pub enum Schedule {
     Always,
 }
 
-/// Ticks that follow each other.
+/// A series of consecutive ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticks {
     pub first_ms: u64,
@@ -52,6 +52,7 @@ impl Schedule {
         calendar
             .next(0)
             .ok_or_else(|| TaskError::invalid("cron", format!("`{expression}` is never due")))?;
+
         Ok(Self::Cron {
             expression,
             zone: calendar.zone.iana_name().unwrap_or(zone).to_owned(),
@@ -74,8 +75,8 @@ impl Schedule {
         self.overtaken(first_ms, self.next(now_ms).unwrap_or(now_ms))
     }
 
-    /// The ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`; that one
-    /// alone where there are none.
+    /// Returns the ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`.
+    /// If there are none, it returns only `first_ms`.
     pub fn overtaken(&self, first_ms: u64, now_ms: u64) -> Ticks {
         let mut ticks = Ticks::one(first_ms);
         match self {
@@ -94,9 +95,10 @@ impl Schedule {
                 let due =
                     std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
                 let mut due = due.take_while(|at_ms| *at_ms <= now_ms).peekable();
-                while let Some(last_ms) = due
-                    .next()
-                    .filter(|_| due.peek().is_some() && ticks.count < TICKS_PER_ROW_MAX)
+                // The latest due tick has no successor, so it is not overtaken.
+                while let Some(last_ms) = due.next()
+                    && due.peek().is_some()
+                    && ticks.count < TICKS_PER_ROW_MAX
                 {
                     ticks = Ticks {
                         first_ms,
@@ -142,6 +144,7 @@ impl Calendar {
                 .is_some_and(|text| text.starts_with('*'))
         };
         let [minute, hour, day, weekday] = [0, 1, 2, 4].map(has_star);
+
         // A fixed time runs once when summer time repeats or skips it. Other jobs follow the clock.
         let follows_clock = minute || hour || expression.eq_ignore_ascii_case("@hourly");
         let rule = if follows_clock {
@@ -161,6 +164,7 @@ impl Calendar {
                 format!("`{expression}` is not understood ({error}); {form}"),
             )
         })?;
+
         // Use the bundled table, because the machine may have none, or another one than its peers.
         let found = TimeZoneDatabase::bundled()
             .get(zone)
@@ -172,6 +176,7 @@ impl Calendar {
                 format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"),
             )
         };
+
         Ok(Self {
             cron,
             zone: found.ok_or_else(unknown)?,

@@ -1,13 +1,13 @@
-//! The scheduler: it runs on the leader of the control group, gets all heartbeats, and decides when
-//! a try begins or is taken away. Its memory is not replicated.
+//! The scheduler runs on the leader of the control group. It receives all heartbeats, and decides
+//! when a try begins or is revoked. Its state is not replicated.
 //!
-//! A holder may work for nine tenths of its patience after a heartbeat: its *lease*. No lease
-//! outlasts its try, because
-//! 1. a try is taken away only after a whole patience of silence, and a new leader counts that from
-//!    its own beginning;
+//! After a heartbeat, a holder may work for nine tenths of its heartbeat timeout. That time is its
+//! *lease*. No lease outlasts its try, because
+//! 1. a try is revoked only after a whole heartbeat timeout of silence, and a new leader counts
+//!    that from its own start;
 //! 2. a lease counts from the moment at which a majority last confirmed the leader;
-//! 3. the leader renews no try that it has decided to take away;
-//! 4. a leader answers only after its `Lead` command, which makes the state refuse late decisions
+//! 3. the leader renews no try that it has decided to revoke;
+//! 4. a leader responds only after its `Lead` command, which makes the state refuse late decisions
 //!    of earlier leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,21 +26,22 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::{TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{time, units};
 
-/// Tries that start in one second; further ones wait. Each costs the control group two commands.
+/// The most tries that start in one second, because each costs the control group two commands.
+/// Further ones wait.
 const TASK_STARTS_PER_S_MAX: usize = 20;
 /// A leader that was paused or had no majority for this long may have missed heartbeats, and
 /// measures silence afresh.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
-/// A waiting program takes over within this time after the holder's patience. Without one the try
-/// ends by itself.
+/// A waiting program takes over within this time after the holder's heartbeat timeout. If none
+/// does, the try expires.
 const SUCCESSOR_MS: u64 = 1000;
 
-/// What nodes ask the scheduler. Variants are appended, never reordered.
+/// A node's request to the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Asks for a try. `is_repeated`: the node asks again for a program that waits, and may be dead
-    /// by now.
+    /// Requests a try. `is_repeated` means that the node repeats the request for a waiting program,
+    /// which may be dead by now.
     Take {
         name: String,
         holder: Holder,
@@ -51,22 +52,22 @@ pub enum TaskRequest {
         name: String,
         fence: u64,
     },
-    /// Renews a program and all its tries. `is_new`: its life begins with this.
+    /// Renews a program and all its tries. `is_new` means that this heartbeat begins its session.
     Program {
         program: Program,
         is_new: bool,
     },
     Programs,
-    /// A life asks for its first id of a register.
+    /// Enrols a program session before it takes its first id of a register.
     Enrol {
         program: Program,
         register: BucketId,
     },
-    /// A rival wants an id of this life.
+    /// Retires this session if it has timed out, because another program requests one of its ids.
     Challenge(Life),
 }
 
-/// Variants are appended, never reordered.
+/// The scheduler's response. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskResponse {
     Lease(Lease),
@@ -74,21 +75,21 @@ pub enum TaskResponse {
     Wait {
         ms: u64,
     },
-    /// The program that waits has sent no heartbeat within its patience.
+    /// The waiting program has sent no heartbeat within its heartbeat timeout.
     Silent,
     /// The fences of the program's tries, by task.
     Program {
         good_for_ms: u64,
         fences: BTreeMap<String, u64>,
     },
-    /// Each with the milliseconds since its last heartbeat.
+    /// The known programs, each with the milliseconds since its last heartbeat.
     Programs(Vec<(Program, u64)>),
     Refused(TaskError),
     /// This node is not the leader, or has not been for long enough.
     NotReady,
-    /// The control state has what was asked for.
+    /// The control state has recorded the requested change.
     Recorded,
-    /// The challenged life is still alive.
+    /// The challenged session is still alive.
     Heard {
         silent_ms: u64,
     },
@@ -107,7 +108,7 @@ pub struct Lease {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Answer(TaskResponse),
-    /// Commit the command; if that succeeds, go on with `then`.
+    /// The driver commits the command and, if that succeeds, continues with the request `then`.
     Propose {
         command: TaskCommand,
         then: TaskRequest,
@@ -128,16 +129,18 @@ pub struct Now {
 #[derive(Debug)]
 pub struct Scheduler {
     leader: Leader,
-    /// The tasks that it schedules.
+    /// Which tasks it schedules: those that run on one node, or those that run on each.
     on: On,
-    /// An earlier leader may have known programs that this one has not heard yet.
+    /// Whether there was an earlier leader, which may have known programs that have not reached
+    /// this one yet.
     is_successor: bool,
-    /// Since when it has listened without a gap, and until when.
-    listened_ms: Option<(u64, u64)>,
+    /// The start and end of the period in which the scheduler has received heartbeats without a
+    /// gap.
+    active_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, Timers>,
     programs: Programs,
-    /// Lives that it has decided to retire. They get no further lease, also if that command is
-    /// lost.
+    /// The sessions that it has decided to retire. They get no further lease, even if that command
+    /// is lost.
     retiring: BTreeSet<u64>,
     /// The current second, and the revisions on which tries began in it.
     starts: (u64, BTreeSet<u64>),
@@ -162,19 +165,15 @@ struct Timers {
 impl Scheduler {
     pub fn new(leader: Leader, on: On, tasks: &Tasks) -> Self {
         let is_successor = tasks.leader.is_some();
-        let timers = Default::default();
-        let programs = Default::default();
-        let retiring = Default::default();
-        let starts = Default::default();
         Self {
             leader,
             on,
             is_successor,
-            listened_ms: None,
-            timers,
-            programs,
-            retiring,
-            starts,
+            active_ms: None,
+            timers: BTreeMap::new(),
+            programs: Programs::default(),
+            retiring: BTreeSet::new(),
+            starts: (0, BTreeSet::new()),
         }
     }
 
@@ -184,36 +183,33 @@ impl Scheduler {
 
     /// The commands that are due without a request. The driver calls it every [`TASK_POLL`].
     pub fn poll(&mut self, tasks: &Tasks, now: Now) -> Vec<TaskCommand> {
-        if !self.listen(now) {
+        if !self.record_activity(now) {
             return Vec::new();
         }
         if tasks.leader != Some(self.leader) {
             return vec![TaskCommand::Lead(self.leader)];
         }
+
         self.timers.retain(|name, _| tasks.all.contains_key(name));
-        let on = self.on;
-        let leader = self.leader;
-        let mine = tasks
-            .all
-            .iter()
-            .filter(|(_, task)| task.definition.on == on);
-        mine.filter_map(|(name, task)| {
-            let decision = self.timers(name, task, now).overdue(task, now)?;
-            Some(
-                Change::Decide {
-                    leader,
+        let mut commands = Vec::new();
+        for (name, task) in &tasks.all {
+            if task.definition.on == self.on
+                && let Some(decision) = self.timers(name, task, now).overdue(task, now)
+            {
+                let change = Change::Decide {
+                    leader: self.leader,
                     revision: task.revision,
                     at_ms: now.wall_ms,
                     decision,
-                }
-                .of(name),
-            )
-        })
-        .collect()
+                };
+                commands.push(change.of(name));
+            }
+        }
+        commands
     }
 
     pub fn handle(&mut self, tasks: &Tasks, request: TaskRequest, now: Now) -> Step {
-        if !self.listen(now) || tasks.leader > Some(self.leader) {
+        if !self.record_activity(now) || tasks.leader > Some(self.leader) {
             return Step::Answer(TaskResponse::NotReady);
         }
         if tasks.leader != Some(self.leader) {
@@ -222,9 +218,10 @@ impl Scheduler {
                 then: request,
             };
         }
-        if let Some(step) = self.refuse_life(tasks, &request) {
+        if let Some(step) = self.refuse_retired_session(tasks, &request) {
             return step;
         }
+
         let step = match request {
             TaskRequest::Take {
                 name,
@@ -247,8 +244,8 @@ impl Scheduler {
         step.unwrap_or_else(|error| Step::Answer(TaskResponse::Refused(error)))
     }
 
-    /// Stops the requests of a life that is over.
-    fn refuse_life(&mut self, tasks: &Tasks, request: &TaskRequest) -> Option<Step> {
+    /// Refuses the requests of a session that is retired or about to be.
+    fn refuse_retired_session(&mut self, tasks: &Tasks, request: &TaskRequest) -> Option<Step> {
         let life = match request {
             TaskRequest::Take { holder, .. } => holder.life.as_ref()?,
             TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => {
@@ -258,6 +255,7 @@ impl Scheduler {
                 return None;
             }
         };
+
         if tasks.lives.is_retired(life) {
             self.programs.forget(life);
             return Some(Step::Answer(TaskResponse::Refused(TaskError::LifeOver(
@@ -282,13 +280,13 @@ impl Scheduler {
         }
     }
 
-    /// An earlier leader may have renewed a life up to the moment at which this one began to
-    /// listen.
+    /// How long a session has been silent. An earlier leader may have renewed it up to the moment
+    /// at which this one became active, so only the time since then counts.
     fn silence_ms(&self, life: &Life, now: Now) -> u64 {
         self.programs
             .silence_ms(life, now.steady_ms)
             .unwrap_or(u64::MAX)
-            .min(now.steady_ms - self.listens_since_ms())
+            .min(now.steady_ms - self.active_since_ms())
     }
 
     fn enrol(
@@ -303,29 +301,31 @@ impl Scheduler {
             program: program.clone(),
             register,
         };
+
         self.programs.beat(program, now.steady_ms)?;
         if tasks.lives.is_enrolled(&life.to_string(), register) {
             return Ok(Step::Answer(TaskResponse::Recorded));
         }
-        // Lives whose ids nobody asks for stay enrolled until their room is needed.
+
+        // A silent session whose ids nobody requests stays enrolled until its room is needed.
         let is_full = tasks.lives.all().len() >= ENROLLED_MAX;
-        Ok(
-            match tasks
-                .lives
-                .all()
-                .find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms)
-            {
-                Some(silent) => self.retire(tasks, silent.clone(), then),
-                None => Step::Propose {
-                    command: TaskCommand::Enrol {
-                        url: self.programs.url(&life),
-                        life,
-                        register,
-                    },
-                    then,
-                },
+        let evicted = tasks
+            .lives
+            .all()
+            .find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms);
+        if let Some(silent) = evicted {
+            return Ok(self.retire(tasks, silent.clone(), then));
+        }
+
+        let url = self.programs.url(&life);
+        Ok(Step::Propose {
+            command: TaskCommand::Enrol {
+                life,
+                url,
+                register,
             },
-        )
+            then,
+        })
     }
 
     fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> Step {
@@ -339,29 +339,28 @@ impl Scheduler {
         }
     }
 
-    /// Records that the scheduler is listening. Returns false if it has lost its majority.
-    fn listen(&mut self, now: Now) -> bool {
+    /// Records that the scheduler is active now. Returns false if it has lost its majority.
+    fn record_activity(&mut self, now: Now) -> bool {
         if now.confirmed_ago_ms > LEADER_GAP_MS_MAX {
-            self.listened_ms = None;
+            self.active_ms = None;
             return false;
         }
-        let unbroken = self
-            .listened_ms
-            .filter(|(_, until_ms)| now.steady_ms <= until_ms + LEADER_GAP_MS_MAX);
-        self.listened_ms = Some((
-            unbroken.map_or(now.steady_ms, |(since_ms, _)| since_ms),
-            now.steady_ms,
-        ));
+
+        let since_ms = match self.active_ms {
+            Some((since_ms, until_ms)) if now.steady_ms <= until_ms + LEADER_GAP_MS_MAX => since_ms,
+            Some(_) | None => now.steady_ms,
+        };
+        self.active_ms = Some((since_ms, now.steady_ms));
         true
     }
 
-    fn listens_since_ms(&self) -> u64 {
-        self.listened_ms.map_or(0, |(since_ms, _)| since_ms)
+    fn active_since_ms(&self) -> u64 {
+        self.active_ms.map_or(0, |(since_ms, _)| since_ms)
     }
 
-    /// The timers of a task, in step with its state.
+    /// Returns the timers of a task, after updating them to its current state.
     fn timers(&mut self, name: &str, task: &Task, now: Now) -> &mut Timers {
-        let listens_since_ms = self.listens_since_ms();
+        let active_since_ms = self.active_since_ms();
         let timers = self.timers.entry(name.to_owned()).or_default();
         let phase = (task.id, task.fence, task.current().is_some());
         if timers.phase != phase {
@@ -373,11 +372,13 @@ impl Scheduler {
                 ..*timers
             };
         }
-        timers.beat_ms = timers.beat_ms.max(listens_since_ms);
+        timers.beat_ms = timers.beat_ms.max(active_since_ms);
+
         let cursor_ms = task.cursor_ms(now.wall_ms);
         if timers.computed_for != (task.revision, cursor_ms) {
             let next = |after_ms| task.definition.schedule.next(after_ms).unwrap_or(u64::MAX);
-            (timers.computed_for, timers.next_ms) = ((task.revision, cursor_ms), next(cursor_ms));
+            timers.computed_for = (task.revision, cursor_ms);
+            timers.next_ms = next(cursor_ms);
             timers.after_next_ms = next(timers.next_ms);
         }
         timers
@@ -398,9 +399,10 @@ impl Scheduler {
                 "has a `call`, so workers cannot take it",
             ));
         }
+
         if let Some(life) = &holder.life {
             if !is_repeated {
-                self.note_life(life, &holder, now)?;
+                self.note_heartbeat(life, &holder, now)?;
             }
             if self
                 .programs
@@ -410,6 +412,8 @@ impl Scheduler {
                 return Ok(Step::Answer(TaskResponse::Silent));
             }
         }
+
+        // A holder whose response was lost gets the lease of the same try.
         if task
             .current()
             .is_some_and(|current| current.holder == holder)
@@ -417,6 +421,7 @@ impl Scheduler {
         {
             return Ok(Step::Answer(TaskResponse::Lease(lease)));
         }
+
         if self.starts.0 != now.steady_ms / 1000 {
             self.starts = (now.steady_ms / 1000, BTreeSet::new());
         }
@@ -429,6 +434,7 @@ impl Scheduler {
         } else {
             Err(time::millis(TASK_POLL))
         };
+
         Ok(match next {
             Err(ms) => Step::Answer(TaskResponse::Wait {
                 ms: ms.min(TASK_ASK_MS_MAX),
@@ -452,7 +458,7 @@ impl Scheduler {
         })
     }
 
-    fn note_life(&mut self, life: &Life, holder: &Holder, now: Now) -> Result<(), TaskError> {
+    fn note_heartbeat(&mut self, life: &Life, holder: &Holder, now: Now) -> Result<(), TaskError> {
         self.programs.beat(
             Program {
                 life: life.clone(),
@@ -481,16 +487,16 @@ impl Scheduler {
             given: fence,
             latest: task.fence,
         })?;
+
         timers.beat_ms = now.steady_ms;
-        if let Some(life) = current
-            .holder
-            .life
-            .as_ref()
-            .filter(|life| !tasks.lives.is_retired(life))
+        if let Some(life) = &current.holder.life
+            && !tasks.lives.is_retired(life)
         {
-            // The fence decides who holds a try, whoever has the name.
-            let _name_taken = self.note_life(life, &current.holder, now);
+            // The fence decides who holds a try, so it does not matter if another process has the
+            // name.
+            let _name_taken = self.note_heartbeat(life, &current.holder, now);
         }
+
         let good_for_ms = lease_ms(current.holder.patience_ms(), now);
         Ok(Lease {
             tick_ms: run.tick_ms,
@@ -508,18 +514,19 @@ impl Scheduler {
         now: Now,
     ) -> Result<TaskResponse, TaskError> {
         let life = program.life.clone();
-        // The process that has this name gets the time to find the new leader.
-        let open_at_ms = self.listens_since_ms() + life.patience_ms.min(TIMEOUT_MS_DEFAULT);
+        // A new leader first gives the process that already has this name time to reach it.
+        let open_at_ms = self.active_since_ms() + life.patience_ms.min(TIMEOUT_MS_DEFAULT);
         if is_new && self.is_successor && now.steady_ms < open_at_ms {
             return Ok(TaskResponse::NotReady);
         }
+
         self.programs.beat(program, now.steady_ms)?;
-        let renewed = tasks
-            .held_by(&life)
-            .filter(|(name, task)| self.beat(tasks, name, task.fence, now).is_ok());
-        let fences = renewed
-            .map(|(name, task)| (name.clone(), task.fence))
-            .collect();
+        let mut fences = BTreeMap::new();
+        for (name, task) in tasks.held_by(&life) {
+            if self.beat(tasks, name, task.fence, now).is_ok() {
+                fences.insert(name.clone(), task.fence);
+            }
+        }
         Ok(TaskResponse::Program {
             good_for_ms: lease_ms(life.patience_ms, now),
             fences,
@@ -527,18 +534,18 @@ impl Scheduler {
     }
 }
 
-/// A tenth is left for clocks that run unevenly.
-fn lease_ms(patience_ms: u64, now: Now) -> u64 {
+/// The length of a lease. A tenth of the heartbeat timeout is left as a margin for clock drift.
+fn lease_ms(timeout_ms: u64, now: Now) -> u64 {
     let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() {
         0
     } else {
         now.confirmed_ago_ms
     };
-    (patience_ms / 10 * 9).saturating_sub(unconfirmed_ms)
+    (timeout_ms / 10 * 9).saturating_sub(unconfirmed_ms)
 }
 
 impl Timers {
-    /// Whether the current try has to end although its holder lives.
+    /// Whether the current try has to end even if its holder is alive.
     fn must_stop(&self, task: &Task, now: Now) -> bool {
         if task.definition.is_always() {
             task.paused
@@ -547,7 +554,7 @@ impl Timers {
         }
     }
 
-    fn patience_left_ms(&self, current: &Try, now: Now) -> u64 {
+    fn timeout_left_ms(&self, current: &Try, now: Now) -> u64 {
         (self.beat_ms + current.holder.patience_ms()).saturating_sub(now.steady_ms)
     }
 
@@ -561,7 +568,7 @@ impl Timers {
                 }),
                 _,
             ) => (
-                self.patience_left_ms(current, now),
+                self.timeout_left_ms(current, now),
                 Decision::Again { holder },
             ),
             (Some(Run { last_try, .. }), _) => {
@@ -600,6 +607,7 @@ impl Timers {
                 )
             }
         };
+
         if wait_ms > 0 {
             return Err(wait_ms);
         }
@@ -607,7 +615,7 @@ impl Timers {
         Ok(decision)
     }
 
-    /// What has to be recorded before another try begins.
+    /// Returns the decision that has to be recorded before another try begins, if any.
     fn overdue(&mut self, task: &Task, now: Now) -> Option<Decision> {
         let definition = &task.definition;
         if let Some((schedule, after_ms, until_ms)) = &task.replaced {
@@ -618,9 +626,11 @@ impl Timers {
                 due: first_ms.map(|first_ms| schedule.due(first_ms, *until_ms)),
             });
         }
-        // As after a night in which the whole site was off.
-        let is_old =
-            |it: &Try| now.wall_ms > it.began_ms + definition.limit_ms + definition.late_ms;
+
+        // A try can be this old after the whole site was off, for example overnight.
+        let is_old = |current: &Try| {
+            now.wall_ms > current.began_ms + definition.limit_ms + definition.late_ms
+        };
         match &task.run {
             Some(Run {
                 current: Some(current),
@@ -635,7 +645,7 @@ impl Timers {
                 let silent_ms = now.steady_ms.saturating_sub(self.beat_ms);
                 let has_no_successor = definition.is_always()
                     && silent_ms >= current.holder.patience_ms() + SUCCESSOR_MS;
-                if self.patience_left_ms(current, now) == 0
+                if self.timeout_left_ms(current, now) == 0
                     && (is_last || must_stop || has_no_successor)
                 {
                     self.is_revoked = true;
@@ -655,27 +665,28 @@ impl Timers {
                     Some(last) => is_old(last) || last.number >= definition.tries,
                     None => now.wall_ms > run.tick_ms + definition.late_ms,
                 };
-                if is_late
-                    || if task.paused {
-                        !run.by_hand
-                    } else {
-                        self.next_ms <= now.wall_ms
-                    }
-                {
+                let is_obsolete = if task.paused {
+                    !run.by_hand
+                } else {
+                    self.next_ms <= now.wall_ms
+                };
+                if is_late || is_obsolete {
                     return Some(Decision::GiveUp);
                 }
             }
             None => {}
         }
+
         if definition.is_always() {
             None
         } else {
-            self.passed(task, now.wall_ms)
+            self.pass_ticks(task, now.wall_ms)
         }
     }
 
-    /// The next ticks that will not run.
-    fn passed(&self, task: &Task, now_ms: u64) -> Option<Decision> {
+    /// Returns the decision that records the next ticks which will not run, or that corrects the
+    /// cursor.
+    fn pass_ticks(&self, task: &Task, now_ms: u64) -> Option<Decision> {
         let definition = &task.definition;
         let pass = |ticks, by_hand, outcome, note| {
             Some(Decision::Pass {
@@ -684,16 +695,18 @@ impl Timers {
                 end: End::new(outcome, note, now_ms),
             })
         };
-        let nobody = if definition.call.is_some() {
+        let missed_note = if definition.call.is_some() {
             "no machine could call it in time"
         } else {
             "no program took it in time"
         };
+
         if task.must_rewind(now_ms) {
             return Some(Decision::Rewind);
         }
-        // Stored at once, because the next start with a wrong clock would overwrite the cursor that
-        // was set aside.
+
+        // The restored cursor is stored at once, because the next start with a wrong clock would
+        // overwrite the cursor that was set aside.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";
@@ -707,51 +720,50 @@ impl Timers {
                 note,
             );
         }
-        if let Some(requested_ms) = task
-            .requested_ms()
-            .filter(|at_ms| now_ms > at_ms + definition.late_ms)
+
+        if let Some(requested_ms) = task.requested_ms()
+            && now_ms > requested_ms + definition.late_ms
         {
-            return pass(Ticks::one(requested_ms), true, Outcome::Missed, nobody);
+            return pass(Ticks::one(requested_ms), true, Outcome::Missed, missed_note);
         }
+
         if task.paused || self.next_ms > now_ms {
             return None;
         }
 
-        let all = |by_ms| definition.schedule.due(self.next_ms, by_ms);
+        let due_ticks = |by_ms| definition.schedule.due(self.next_ms, by_ms);
         // A pause that ends in the far future was ended under a wrong clock.
         if (self.next_ms..=now_ms + TASK_ASK_MS_MAX).contains(&task.resumed_ms) {
             return pass(
-                all(task.resumed_ms.min(now_ms)),
+                due_ticks(task.resumed_ms.min(now_ms)),
                 false,
                 Outcome::Skipped,
                 "the task was paused",
             );
         }
+
         let (outcome, note) = if task.run.is_some() {
             (Outcome::Skipped, "the run before had not ended")
         } else {
-            (Outcome::Missed, nobody)
+            (Outcome::Missed, missed_note)
         };
         if task.run.is_some() && definition.overlap == Overlap::Skip {
-            return pass(all(now_ms), false, outcome, note);
+            return pass(due_ticks(now_ms), false, outcome, note);
         }
         if self.after_next_ms > now_ms && self.next_ms + definition.late_ms >= now_ms {
             return None;
         }
+
         let latest_may_run = definition
             .schedule
             .next(now_ms.saturating_sub(definition.late_ms + 1))
             .is_some_and(|at_ms| at_ms <= now_ms);
-        pass(
-            if latest_may_run {
-                definition.schedule.overtaken(self.next_ms, now_ms)
-            } else {
-                all(now_ms)
-            },
-            false,
-            outcome,
-            note,
-        )
+        let ticks = if latest_may_run {
+            definition.schedule.overtaken(self.next_ms, now_ms)
+        } else {
+            due_ticks(now_ms)
+        };
+        pass(ticks, false, outcome, note)
     }
 }
 

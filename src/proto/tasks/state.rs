@@ -1,8 +1,9 @@
 //! Tasks as replicated state, and the commands that change it. Commands carry their ticks: no zone
 //! table is read here, so nodes of different releases come to the same state.
 //!
-//! Invariants: a fence is given once. Every tick up to a task's cursor is its run or has a row. A
-//! decision counts only if it comes from the latest leader and names the task's present revision.
+//! Invariants: each fence is issued once. Every tick up to a task's cursor is its current run or
+//! has a row. A decision counts only if it comes from the latest leader and names the task's
+//! current revision.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX};
 use ringfort_base::shared::Shared;
 
-/// Tasks of a cluster. At the shortest interval they make `TASK_STARTS_PER_S_MAX` starts.
+/// The most tasks in a cluster. At the shortest interval they cause `TASK_STARTS_PER_S_MAX` starts
+/// per second.
 const TASKS_MAX: usize = 200;
 
 /// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand
@@ -64,14 +66,14 @@ pub struct Task {
     pub paused: bool,
     /// When the last pause ended.
     pub resumed_ms: u64,
-    /// Only later ticks are still to do.
+    /// Only ticks after this time remain to be run.
     pub(super) cursor_ms: u64,
     /// The cursor before it was last moved back.
     set_aside_ms: u64,
     /// A schedule that was replaced, with the times after and until which its ticks still need
     /// their row.
     pub replaced: Option<(Schedule, u64, u64)>,
-    /// When somebody last asked for a run by hand, and the last such time that got a run or a row.
+    /// When a manual run was last requested, and the last such time that got a run or a row.
     requested_ms: u64,
     served_ms: u64,
     /// The fence of the latest try.
@@ -87,18 +89,18 @@ pub struct Task {
 pub struct Run {
     pub tick_ms: u64,
     pub by_hand: bool,
-    /// None between two tries.
+    /// The running try, or `None` between two tries.
     pub current: Option<Try>,
-    /// The last try that is over, of those that reached a program.
+    /// The last finished try that reached a program.
     pub last_try: Option<Try>,
-    /// What the row says if no further try ends.
+    /// The result that the row records if no further try ends.
     pub end: End,
 }
 
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskCommand {
-    /// Makes or changes a task. Its next fence is above `fence_floor`.
+    /// Creates or changes a task. Its next fence is above `fence_floor`.
     Put {
         name: String,
         definition: Box<Definition>,
@@ -112,22 +114,22 @@ pub enum TaskCommand {
         name: String,
         change: Box<Change>,
     },
-    /// Shuts out the decisions of earlier leaders.
+    /// Announces a leader, so that the decisions of earlier leaders are refused.
     Lead(Leader),
-    /// Lets a life hold ids of a register.
+    /// Lets a program session hold ids of a register.
     Enrol {
         life: Life,
         url: Option<String>,
         register: BucketId,
     },
-    /// Frees all ids of a silent life.
+    /// Frees all ids of a program session that has timed out.
     Retire {
         life: Life,
         leader: Leader,
     },
 }
 
-/// Stored: variants are appended, never reordered.
+/// A change of one task. It is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     Pause,
@@ -137,7 +139,7 @@ pub enum Change {
     RunNow {
         at_ms: u64,
     },
-    /// A holder reports the end of its try. [`Outcome::Missed`] says that nothing happened, and the
+    /// A holder reports the end of its try. [`Outcome::Missed`] means that nothing happened, so the
     /// try does not count.
     Report {
         fence: u64,
@@ -237,7 +239,7 @@ impl Tasks {
     pub fn held_by(&self, life: &Life) -> impl Iterator<Item = (&String, &Shared<Task>)> {
         self.all.iter().filter(move |(_, task)| {
             task.current()
-                .is_some_and(|it| it.holder.life.as_ref() == Some(life))
+                .is_some_and(|current| current.holder.life.as_ref() == Some(life))
         })
     }
 
@@ -263,6 +265,7 @@ impl Tasks {
                         "is running; pause it first, which stops its command",
                     ));
                 }
+
                 self.remove(&name);
                 Ok(Applied::Removed)
             }
@@ -294,7 +297,7 @@ impl Tasks {
         }
     }
 
-    /// Asks for a run by hand. Unlike [`Change::RunNow`], it waits for a run that is under way.
+    /// Requests a manual run. Unlike [`Change::RunNow`], it waits for a run that is in progress.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.named(name)?.clone();
         // A request with the time of the last served one would count as served.
@@ -303,6 +306,7 @@ impl Tasks {
         } else {
             at_ms | 1
         };
+
         Ok(self.store(name.to_owned(), task))
     }
 
@@ -321,6 +325,7 @@ impl Tasks {
                 latest: task.fence,
             });
         }
+
         task.change(name, Change::Report { fence, end }, self.leader)?;
         if is_last {
             task.end_run();
@@ -345,11 +350,13 @@ impl Tasks {
                     "exists, and cannot change `on` or `always`; remove it, or use another name",
                 ));
             }
+
             let mut task = known.clone();
             task.redefine(definition, at_ms);
             task.fence = task.fence.max(fence_floor);
             return Ok(task);
         }
+
         check_name(name)?;
         if self.all.len() >= TASKS_MAX {
             return Err(TaskError::Full {
@@ -357,6 +364,7 @@ impl Tasks {
                 max: TASKS_MAX,
             });
         }
+
         Ok(Task {
             id: self.revision + 1,
             revision: 0,
@@ -379,6 +387,7 @@ impl Tasks {
         if self.named(&name) == Ok(&task) {
             return Applied::Unchanged;
         }
+
         self.revision += 1;
         let before = self.all.insert(
             name,
@@ -415,35 +424,40 @@ impl Tasks {
         }
     }
 
-    /// Brings a node's own tasks in step with the cluster's tasks that run on each node.
+    /// Synchronizes a node's own tasks with the cluster's tasks that run on each node.
     pub fn follow(&mut self, cluster: &Self, now_ms: u64) {
-        let removed = self
-            .all
-            .iter()
-            .filter(|(name, task)| cluster.all.get(*name).is_none_or(|it| it.id != task.id));
+        let removed = self.all.iter().filter(|(name, task)| {
+            cluster
+                .all
+                .get(*name)
+                .is_none_or(|source| source.id != task.id)
+        });
         for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.remove(&name);
         }
-        // What was due before a node knew of a task is not its work.
+
+        // A node does not run the ticks that were due before it knew of the task.
         let known_ms = now_ms.saturating_sub(TASK_ASK_MS_MAX);
-        for (name, wanted) in cluster
+        for (name, source) in cluster
             .all
             .iter()
             .filter(|(_, task)| task.definition.on == On::Each)
         {
             let mut task = self.named(name).cloned().unwrap_or_else(|_new| Task {
-                cursor_ms: wanted.cursor_ms.max(known_ms),
-                served_ms: wanted.requested_ms.min(known_ms),
+                cursor_ms: source.cursor_ms.max(known_ms),
+                served_ms: source.requested_ms.min(known_ms),
                 fence: self.fence_floor,
                 replaced: None,
-                ..Task::clone(wanted)
+                ..Task::clone(source)
             });
+
             // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a
             // wrong clock.
-            task.redefine(wanted.definition.clone(), wanted.cursor_ms.min(now_ms));
-            task.fence = task.fence.max(wanted.fence);
-            (task.paused, task.resumed_ms, task.requested_ms) =
-                (wanted.paused, wanted.resumed_ms, wanted.requested_ms);
+            task.redefine(source.definition.clone(), source.cursor_ms.min(now_ms));
+            task.fence = task.fence.max(source.fence);
+            task.paused = source.paused;
+            task.resumed_ms = source.resumed_ms;
+            task.requested_ms = source.requested_ms;
             self.store(name.clone(), task);
         }
     }
@@ -463,7 +477,7 @@ impl Task {
         self.run.as_ref()?.current.as_ref()
     }
 
-    /// When somebody asked for a run by hand that has not begun.
+    /// When a manual run was requested that has not begun yet.
     pub fn requested_ms(&self) -> Option<u64> {
         (self.requested_ms != self.served_ms).then_some(self.requested_ms)
     }
@@ -473,13 +487,14 @@ impl Task {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
-    /// The cursor that was set aside, if the clock has leapt forward to it: then the early clock
-    /// was the wrong one.
+    /// Returns the cursor that was set aside, if the clock has jumped forward to it. In that case
+    /// the earlier clock was the wrong one.
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
         if !(self.cursor_ms + 1..=now_ms).contains(&self.set_aside_ms) {
             return None;
         }
-        // A clock that gets there at its normal pace leaves no earlier tick open.
+
+        // A clock that reaches that time without a jump leaves no earlier tick open.
         let has_leapt = now_ms > self.set_aside_ms + self.definition.late_ms
             || self
                 .definition
@@ -531,7 +546,8 @@ impl Task {
         match change {
             Change::Pause => self.paused = true,
             Change::Resume { at_ms } if self.paused => {
-                (self.paused, self.resumed_ms) = (false, at_ms)
+                self.paused = false;
+                self.resumed_ms = at_ms;
             }
             Change::Resume { .. } => {}
             Change::RunNow { .. } if self.definition.is_always() => {
@@ -543,9 +559,12 @@ impl Task {
             Change::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
-            // Odd, so that its idempotency key is not that of a tick on a whole second.
+            // The time is made odd, so that its idempotency key differs from that of a tick on a
+            // whole second.
             Change::RunNow { at_ms } => self.requested_ms = at_ms | 1,
-            Change::Report { fence, end } if self.current().is_some_and(|it| it.fence == fence) => {
+            Change::Report { fence, end }
+                if self.current().is_some_and(|current| current.fence == fence) =>
+            {
                 self.reported = Some((fence, end.outcome));
                 self.end_try(end);
             }
@@ -592,6 +611,7 @@ impl Task {
                     "it fell silent, and another took over",
                     at_ms,
                 ));
+
                 if self.definition.is_always() {
                     self.begin_run(at_ms, false, at_ms);
                 }
@@ -632,7 +652,10 @@ impl Task {
                     None,
                     End::new(Outcome::Skipped, &note, at_ms),
                 );
-                (self.set_aside_ms, self.cursor_ms, self.resumed_ms) = (self.cursor_ms, at_ms, 0);
+
+                self.set_aside_ms = self.cursor_ms;
+                self.cursor_ms = at_ms;
+                self.resumed_ms = 0;
             }
         }
     }
@@ -675,16 +698,19 @@ impl Task {
         let Some(ended) = run.current.take() else {
             return;
         };
+
         if end.outcome == Outcome::Missed {
             if run.last_try.is_none() {
                 run.end = end;
             }
             return;
         }
+
         let is_last = end.outcome == Outcome::Ok
             || ended.number >= self.definition.tries
             || self.definition.is_always();
-        (run.last_try, run.end) = (Some(ended), end);
+        run.last_try = Some(ended);
+        run.end = end;
         if is_last {
             self.end_run();
         }

@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Bytes of all events that are kept.
+/// The total size of the retained events.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long an event is kept.
-const KEPT_MS: u64 = 60_000;
+/// How long an event is retained for clients that have not read it.
+const EVENT_RETENTION_MS: u64 = 60_000;
 /// A prefix stays this long after its last client, so that a client can reconnect without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// Prefixes that stay without a client, about 20 MiB at most. A client of any further one gets a
-/// reset when it returns.
+/// The most prefixes that stay without a client, which take about 20 MiB. A client of any further
+/// prefix gets a reset when it returns.
 const LINGERING_MAX: usize = 16_384;
 
 /// What a client gets next, with the number to continue from.
@@ -23,7 +23,7 @@ pub enum Next<E> {
 }
 
 #[derive(Debug)]
-struct Kept<E> {
+struct RetainedEvent<E> {
     key: Vec<u8>,
     event: E,
     bytes: usize,
@@ -34,7 +34,7 @@ struct Kept<E> {
 struct Prefix<S> {
     clients: usize,
     left_ms: u64,
-    /// A client that has not come this far has missed something.
+    /// A client whose last event number is below this one has missed an event.
     complete_from: u64,
     numbers: VecDeque<u64>,
     signal: S,
@@ -45,11 +45,11 @@ struct Prefix<S> {
 pub struct Audience<E, S> {
     last: u64,
     has_begun: bool,
-    events: BTreeMap<u64, Kept<E>>,
+    events: BTreeMap<u64, RetainedEvent<E>>,
     bytes: usize,
-    /// By their lengths, so that a key is looked up once for each length.
+    /// The prefixes are grouped by length, so that matching a key takes one lookup for each length.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, Prefix<S>>>,
-    /// Those without a client.
+    /// The number of prefixes without a client.
     lingering: usize,
 }
 
@@ -70,11 +70,13 @@ impl<E: Clone, S: Default> Audience<E, S> {
     /// Adds a client, and returns its signal.
     pub fn join(&mut self, prefix: &[u8]) -> &S {
         let same_length = self.prefixes.entry(prefix.len()).or_default();
-        self.lingering -= usize::from(
-            same_length
-                .get(prefix)
-                .is_some_and(|entry| entry.clients == 0),
-        );
+        if same_length
+            .get(prefix)
+            .is_some_and(|entry| entry.clients == 0)
+        {
+            self.lingering -= 1;
+        }
+
         let last = &mut self.last;
         let entry = same_length.entry(prefix.to_vec()).or_insert_with(|| {
             *last += 1;
@@ -100,6 +102,7 @@ impl<E: Clone, S: Default> Audience<E, S> {
         else {
             return;
         };
+
         entry.clients -= 1;
         entry.left_ms = now_ms;
         if entry.clients == 0 && self.lingering >= LINGERING_MAX {
@@ -121,7 +124,7 @@ impl<E: Clone, S: Default> Audience<E, S> {
             .sum()
     }
 
-    pub fn wants(&self, key: &[u8]) -> bool {
+    pub fn is_watched(&self, key: &[u8]) -> bool {
         self.prefixes.range(..=key.len()).any(|(len, same)| {
             key.get(..*len)
                 .is_some_and(|start| same.contains_key(start))
@@ -141,10 +144,11 @@ impl<E: Clone, S: Default> Audience<E, S> {
             entry.numbers.push_back(number);
             wake(&entry.signal);
         }
+
         self.bytes += bytes;
         self.events.insert(
             number,
-            Kept {
+            RetainedEvent {
                 key: key.to_vec(),
                 event,
                 bytes,
@@ -155,24 +159,26 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn reset(&mut self, wake: impl Fn(&S)) {
-        (self.last, self.has_begun, self.events, self.bytes) =
-            (self.last + 1, true, BTreeMap::new(), 0);
+        self.last += 1;
+        self.has_begun = true;
+        self.events = BTreeMap::new();
+        self.bytes = 0;
+
         for entry in self.prefixes.values_mut().flat_map(BTreeMap::values_mut) {
-            (entry.complete_from, entry.numbers) = (self.last, VecDeque::new());
+            entry.complete_from = self.last;
+            entry.numbers = VecDeque::new();
             wake(&entry.signal);
         }
     }
 
     fn trim(&mut self, now_ms: u64) {
-        while let Some(first) = self
-            .events
-            .first_entry()
-            .filter(|first| self.bytes > BYTES_MAX || now_ms >= first.get().at_ms + KEPT_MS)
-        {
-            let (number, kept) = first.remove_entry();
-            self.bytes -= kept.bytes;
+        while let Some(first) = self.events.first_entry().filter(|first| {
+            self.bytes > BYTES_MAX || now_ms >= first.get().at_ms + EVENT_RETENTION_MS
+        }) {
+            let (number, retained) = first.remove_entry();
+            self.bytes -= retained.bytes;
             for entry in self
-                .matching(&kept.key)
+                .matching(&retained.key)
                 .filter(|entry| entry.numbers.front() == Some(&number))
             {
                 entry.numbers.pop_front();
@@ -192,17 +198,18 @@ impl<E: Clone, S: Default> Audience<E, S> {
         });
     }
 
-    /// What follows the number `seen`; a new client has seen none.
+    /// Returns what follows the event number `seen`, which is `None` for a new client.
     pub fn next(&self, prefix: &[u8], seen: Option<u64>) -> Option<Next<E>> {
-        let entry = self
-            .prefixes
-            .get(&prefix.len())?
-            .get(prefix)
-            .filter(|_| self.has_begun)?;
+        if !self.has_begun {
+            return None;
+        }
+
+        let entry = self.prefixes.get(&prefix.len())?.get(prefix)?;
         let Some(seen) = seen.filter(|seen| (entry.complete_from..=self.last).contains(seen))
         else {
             return Some(Next::Reset(self.last));
         };
+
         let number = entry
             .numbers
             .get(entry.numbers.partition_point(|number| *number <= seen))?;
@@ -237,7 +244,7 @@ mod tests {
                 Some(Next::Event(seen, event))
             );
         }
-        assert!(audience.bytes <= BYTES_MAX && !audience.wants(b"other"));
+        assert!(audience.bytes <= BYTES_MAX && !audience.is_watched(b"other"));
         assert_eq!(
             audience.next(b"busy/", Some(start)),
             Some(Next::Reset(seen))
@@ -262,8 +269,8 @@ mod tests {
             audience.leave(&number.to_be_bytes(), 0);
         }
         assert!(
-            audience.wants(&0_usize.to_be_bytes())
-                && !audience.wants(&super::LINGERING_MAX.to_be_bytes())
+            audience.is_watched(&0_usize.to_be_bytes())
+                && !audience.is_watched(&super::LINGERING_MAX.to_be_bytes())
         );
         audience.tick(super::LINGER_MS);
         assert_eq!(audience.lingering, 0);

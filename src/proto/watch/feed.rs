@@ -11,13 +11,13 @@ use ringfort_base::id::NodeId;
 
 /// About 70,000 short keys: an import at full speed while a poller is away for a second.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
-/// What a key costs beside its bytes.
+/// The memory that a key takes in addition to its bytes.
 pub(super) const KEY_WEIGHT: usize = 48;
-/// Keys of one answer. The longest ones still fit a message.
+/// The most keys in one response. A page of the longest keys still fits into a message.
 const PAGE_KEYS_MAX: usize = 1024;
 /// A poller that is silent for this long is forgotten, and gets a reset if it returns.
 pub const POLLER_LEASE_MS: u64 = 30_000;
-/// How long a poll waits for a change. Its answer also serves as the owner's heartbeat.
+/// How long a poll waits for a change. Its response also serves as the owner's heartbeat.
 pub const POLL_WAIT_MS: u64 = 1000;
 
 /// A position in a feed.
@@ -28,7 +28,7 @@ pub struct Cursor {
     pub position: u64,
 }
 
-/// The answer to a poll.
+/// The response to a poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// Each key with the context of what its owner holds durably.
@@ -42,7 +42,7 @@ pub struct Page {
 
 impl Page {
     /// Adds a changed key with the context of what the owner holds. A key whose tombstone was
-    /// purged before this poll has none, so only a reset can tell the clients of its deletion.
+    /// purged before this poll has no context, so only a reset can notify clients of its deletion.
     pub fn add(&mut self, key: Blob, held: Option<Context>) {
         match held {
             Some(context) => self.changes.push((key, context)),
@@ -58,7 +58,7 @@ pub struct Feed {
     first: u64,
     keys: VecDeque<Blob>,
     bytes: usize,
-    /// How far each poller has come, and when it last asked.
+    /// The position of each poller, and the time of its last poll.
     pollers: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -101,10 +101,12 @@ impl Feed {
         cursor: Option<Cursor>,
         now_ms: u64,
     ) -> (Vec<Blob>, Cursor, bool) {
-        let known = cursor
-            .filter(|it| it.feed == self.id && (self.first..=self.end()).contains(&it.position));
-        let from = known.map_or(self.end(), |it| it.position);
+        let known = cursor.filter(|cursor| {
+            cursor.feed == self.id && (self.first..=self.end()).contains(&cursor.position)
+        });
+        let from = known.map_or(self.end(), |cursor| cursor.position);
         self.pollers.insert(poller, (from, now_ms));
+
         let skipped = usize::try_from(from - self.first).unwrap_or(usize::MAX);
         let keys: Vec<Blob> = self
             .keys
@@ -114,6 +116,7 @@ impl Feed {
             .cloned()
             .collect();
         self.is_polled(now_ms);
+
         let next = Cursor {
             feed: self.id,
             position: from + keys.len() as u64,
@@ -125,10 +128,12 @@ impl Feed {
         self.pollers.keys().any(|other| *other != poller)
     }
 
-    /// Forgets silent pollers and the keys that all others have; false when no poller is left.
+    /// Forgets silent pollers, and the keys that all remaining pollers have received. Returns
+    /// whether any poller is left.
     pub fn is_polled(&mut self, now_ms: u64) -> bool {
         self.pollers
-            .retain(|_, (_, asked_ms)| now_ms < *asked_ms + POLLER_LEASE_MS);
+            .retain(|_, (_, polled_ms)| now_ms < *polled_ms + POLLER_LEASE_MS);
+
         let needed = self
             .pollers
             .values()
@@ -138,6 +143,7 @@ impl Feed {
         while self.first < needed {
             self.pop();
         }
+
         !self.pollers.is_empty()
     }
 }

@@ -13,7 +13,7 @@ const COUNTER_BITS: u32 = 12;
 /// that date.
 pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
-/// Gives one node's keys in rising order.
+/// Generates one node's keys in ascending order.
 #[derive(Debug, Clone, Copy)]
 pub struct Sequence {
     last: u64,
@@ -32,6 +32,7 @@ impl Sequence {
         if dates::is_future(self.last >> COUNTER_BITS, now_ms) {
             self.last = 0;
         }
+
         self.last = (self.last + 1).max(now_ms << COUNTER_BITS);
         let ms = self.last >> COUNTER_BITS;
         let counter = self.last % (1 << COUNTER_BITS);
@@ -45,7 +46,7 @@ impl Sequence {
     }
 }
 
-/// Sets version and variant, and writes the five groups.
+/// Formats a UUID in its five groups, after setting its version and variant bits.
 fn text(bits: u128, version: u8) -> String {
     let bits = bits & !(0xf << 76 | 0b11 << 62) | u128::from(version) << 76 | 0b10 << 62;
     let mut text = format!("{bits:032x}");
@@ -55,7 +56,8 @@ fn text(bits: u128, version: u8) -> String {
     text
 }
 
-/// The key of every try of one append. `operation` names the caller and its `Idempotency-Key`.
+/// Returns the key that all attempts of one append share. `operation` identifies the caller and its
+/// `Idempotency-Key`.
 pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
     let hash = checksum::sha256_16(&[b"topic\0", operation]);
     let digits: String = String::from_utf8_lossy(idempotency_key)
@@ -64,11 +66,12 @@ pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
     let uuid = codec::from_hex::<16>(&digits)
         .map(u128::from_be_bytes)
         .filter(|bits| text(*bits, 7).replace('-', "") == digits);
+
     // Two callers that choose the same UUID must not replace each other's values.
-    uuid.map_or_else(
-        || text(u128::from_be_bytes(hash), 8),
-        |bits| format!("{}-{}", text(bits, 7), codec::hex(hash.split_at(4).0)),
-    )
+    match uuid {
+        Some(bits) => format!("{}-{}", text(bits, 7), codec::hex(hash.split_at(4).0)),
+        None => text(u128::from_be_bytes(hash), 8),
+    }
 }
 
 #[cfg(test)]

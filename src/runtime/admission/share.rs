@@ -33,16 +33,17 @@ pub const WRITE_WEIGHT: usize = 256;
 /// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset
 /// their volume.
 const WRITERS_MAX: usize = 16_384;
-/// A caller is a heavy writer once it has used this fraction of its volume.
-const WRITER_FROM_ONE_IN: u64 = 64;
+/// A caller is a heavy writer once it has used its volume divided by this number.
+const HEAVY_WRITER_DIVISOR: u64 = 64;
 /// The leading 24 bits of a visitor's [`Share::number`], by which other nodes recognise it too.
 const VISITOR_PREFIX: u64 = 0x76_6973;
-/// Those of a user's.
+/// The leading 24 bits of a user's [`Share::number`].
 const USER_PREFIX: u64 = 0x75_7372;
 const HASH_BITS: u32 = 40;
-/// What all visitors together may write through one node in an hour.
+/// The bytes that all visitors together may write through one node in an hour.
 const ALL_VISITORS_VOLUME: u64 = 1 << 30;
 
+/// The caller, or group of callers, that a share belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
     /// The hash of its fleet and id, so that all tokens of a device have one share.
@@ -108,7 +109,7 @@ pub fn is_number_of_browser(number: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
 }
 
-/// Whether a [`Share::number`] is a visitor's. One device in 16 million passes for one too.
+/// Whether a [`Share::number`] is a visitor's. The hash of one device in 16 million matches too.
 pub fn is_number_of_visitor(number: u64) -> bool {
     number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }
@@ -143,7 +144,7 @@ impl Pool {
         }
     }
 
-    fn in_words(self, limit: usize) -> String {
+    fn describe_limit(self, limit: usize) -> String {
         match self {
             Self::Requests => format!("{limit} requests open"),
             Self::Waits => format!("{limit} watches and long polls open"),
@@ -159,9 +160,10 @@ impl Pool {
     }
 }
 
-struct Limits {
+/// The size of each [`Pool`] in one type of share.
+struct ShareLimits {
     requests: usize,
-    at_work: usize,
+    running: usize,
     waits: usize,
     watches: usize,
     small_bodies: usize,
@@ -172,16 +174,16 @@ struct Limits {
     app_calls: usize,
 }
 
-impl Limits {
-    fn of_device(waits_of_all: usize) -> Self {
+impl ShareLimits {
+    fn of_device(node_waits_max: usize) -> Self {
         // As many as one HTTP/2 connection can have open.
         let requests = 128;
         Self {
             requests,
-            // Half of the list permits.
-            at_work: 16,
-            waits: (waits_of_all / 4).clamp(1, 64),
-            // One for each pattern.
+            // One device can take at most half of the list permits.
+            running: 16,
+            waits: (node_waits_max / 4).clamp(1, 64),
+            // Each pattern may need its own watch.
             watches: 16,
             small_bodies: requests * SMALL_BYTES,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
@@ -195,8 +197,8 @@ impl Limits {
     }
 
     /// Over HTTP/2, a browser requests all images of a page at once, and retries none.
-    fn of_user(waits_of_all: usize) -> Self {
-        let device = Self::of_device(waits_of_all);
+    fn of_user(node_waits_max: usize) -> Self {
+        let device = Self::of_device(node_waits_max);
         Self {
             downloads: device.requests,
             app_calls: device.requests,
@@ -205,20 +207,20 @@ impl Limits {
     }
 
     /// A user's limits, except those with which one address could use up the share of all visitors.
-    fn of_visitor(waits_of_all: usize) -> Self {
+    fn of_visitor(node_waits_max: usize) -> Self {
         Self {
             bodies: 4 * MIB,
             answers: 4 * MIB,
-            ..Self::of_user(waits_of_all / 4)
+            ..Self::of_user(node_waits_max / 4)
         }
     }
 
-    fn of_all_visitors(connections: usize, waits_of_all: usize) -> Self {
+    fn of_all_visitors(connections: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections.div_ceil(4)),
-            // Unused: a call gives its slot back as soon as it is queued.
-            at_work: 0,
-            waits: waits_of_all.div_ceil(4),
+            // This limit is unused, because a call releases its slot as soon as it is queued.
+            running: 0,
+            waits: node_waits_max.div_ceil(4),
             watches: 16,
             small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
@@ -229,13 +231,13 @@ impl Limits {
         }
     }
 
-    fn of_token(connections: usize, waits_of_all: usize) -> Self {
+    fn of_token(connections: usize, node_waits_max: usize) -> Self {
         let most = |all: usize| all - all / 8;
         Self {
             requests: most(connections).max(REQUESTS_WAITING_MAX),
-            at_work: most(REQUESTS_MAX),
-            waits: most(waits_of_all),
-            // Out of 64. Presence may need 16.
+            running: most(REQUESTS_MAX),
+            waits: most(node_waits_max),
+            // The node allows 64 watches, of which presence may need 16.
             watches: 40,
             small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
@@ -264,28 +266,29 @@ impl Limits {
 
 /// The shares that are in use at this node.
 pub struct Shares {
-    table: Arc<Table>,
+    table: Arc<ShareTable>,
+    /// Keeps the shares of heavy writers alive between their requests. See [`WRITERS_MAX`].
     writers: Arc<OnceLock<Cache<Owner, Arc<Share>>>>,
 }
 
-struct Table {
-    of_device: Limits,
-    of_token: Limits,
-    of_user: Limits,
-    of_visitor: Limits,
-    of_all_visitors: Limits,
+struct ShareTable {
+    of_device: ShareLimits,
+    of_token: ShareLimits,
+    of_user: ShareLimits,
+    of_visitor: ShareLimits,
+    of_all_visitors: ShareLimits,
     by_owner: Mutex<BTreeMap<Owner, Weak<Share>>>,
     refusals: AtomicU64,
 }
 
 impl Shares {
     pub(super) fn new(connections: usize, waits: usize) -> Self {
-        let table = Table {
-            of_device: Limits::of_device(waits),
-            of_token: Limits::of_token(connections, waits),
-            of_user: Limits::of_user(waits),
-            of_visitor: Limits::of_visitor(waits),
-            of_all_visitors: Limits::of_all_visitors(connections, waits),
+        let table = ShareTable {
+            of_device: ShareLimits::of_device(waits),
+            of_token: ShareLimits::of_token(connections, waits),
+            of_user: ShareLimits::of_user(waits),
+            of_visitor: ShareLimits::of_visitor(waits),
+            of_all_visitors: ShareLimits::of_all_visitors(connections, waits),
             by_owner: Mutex::default(),
             refusals: AtomicU64::new(0),
         };
@@ -295,23 +298,26 @@ impl Shares {
         }
     }
 
+    /// Returns the owner's share, and creates it if none is in use.
     pub fn of(&self, owner: Owner) -> Arc<Share> {
+        // The recursive call locks the table too, so it must come before the lock below.
         let group = matches!(owner, Owner::Visitor(_)).then(|| self.of(Owner::AllVisitors));
-        group
-            .iter()
-            .for_each(|group| group.set_volume(ALL_VISITORS_VOLUME));
+        if let Some(group) = &group {
+            group.set_volume(ALL_VISITORS_VOLUME);
+        }
 
         let mut by_owner = self.table.by_owner.lock();
         if let Some(share) = by_owner.get(&owner).and_then(Weak::upgrade) {
             return share;
         }
+
         let share = Arc::new(Share {
             owner,
             group,
             table: Arc::clone(&self.table),
             writers: Arc::downgrade(&self.writers),
-            held: Held::default(),
-            at_work: Arc::new(Semaphore::new(self.table.limits(owner).at_work)),
+            held: PoolUsage::default(),
+            running: Arc::new(Semaphore::new(self.table.limits(owner).running)),
             rates: Mutex::default(),
         });
         by_owner.insert(owner, Arc::downgrade(&share));
@@ -337,8 +343,8 @@ impl Shares {
     }
 }
 
-impl Table {
-    fn limits(&self, owner: Owner) -> &Limits {
+impl ShareTable {
+    fn limits(&self, owner: Owner) -> &ShareLimits {
         match owner {
             Owner::Device(_) => &self.of_device,
             Owner::User(_) => &self.of_user,
@@ -352,18 +358,18 @@ impl Table {
 /// What one owner holds at this node. It lasts as long as a caller or a [`Part`] refers to it.
 pub struct Share {
     owner: Owner,
-    /// A share that is charged for everything too.
+    /// For a visitor, the share of all visitors, which is charged together with this one.
     group: Option<Arc<Self>>,
-    table: Arc<Table>,
+    table: Arc<ShareTable>,
     writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
-    held: Held,
+    held: PoolUsage,
     /// Further requests of this owner wait here, and not in the common queue.
-    pub(super) at_work: Arc<Semaphore>,
+    pub(super) running: Arc<Semaphore>,
     rates: Mutex<Rates>,
 }
 
 #[derive(Default)]
-struct Held {
+struct PoolUsage {
     requests: AtomicUsize,
     waits: AtomicUsize,
     watches: AtomicUsize,
@@ -386,7 +392,7 @@ struct Rates {
 }
 
 impl Share {
-    /// Whether it stands for one client, unlike that of a token.
+    /// Whether this share belongs to a single client. A token's share may serve many.
     pub fn is_of_device(&self) -> bool {
         matches!(
             self.owner,
@@ -425,22 +431,27 @@ impl Share {
 
     fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
         let limit = self.table.limits(self.owner).of(pool);
-        let within_limit = |held: usize| Some(held + amount).filter(|sum| *sum <= limit);
-        let grown = self
-            .held(pool)
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
-        grown
-            .map(drop)
-            .map_err(|_held| self.refuse(&pool.in_words(limit)))
+        let add_within_limit = |held: usize| {
+            let sum = held + amount;
+            (sum <= limit).then_some(sum)
+        };
+
+        let held = self.held(pool);
+        match held.try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(self.refuse(&pool.describe_limit(limit))),
+        }
     }
 
     fn release(&self, pool: Pool, amount: usize) {
         self.held(pool).fetch_sub(amount, Ordering::Relaxed);
     }
 
+    /// Takes an amount from a pool, or fails if that would exceed the limit.
     pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<Part, NodeError> {
-        let mut part = self.overdraw(pool, 0);
-        part.grow(amount).map(|()| part)
+        let mut permit = self.overdraw(pool, 0);
+        permit.grow(amount)?;
+        Ok(permit)
     }
 
     /// Takes an amount that can no longer be refused, even beyond the limit. It counts against
@@ -471,10 +482,10 @@ impl Share {
         }
     }
 
-    pub(super) fn refuse_turn(&self) -> NodeError {
+    pub(super) fn refuse_queued_request(&self) -> NodeError {
         self.refuse(&format!(
             "{} requests at work",
-            self.table.limits(self.owner).at_work
+            self.table.limits(self.owner).running
         ))
     }
 
@@ -482,10 +493,12 @@ impl Share {
     /// seconds until the device is within its rate again.
     pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
         let mut rates = self.rates.lock();
+
         if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
             rates.pace = Pace::default();
         }
         rates.bytes_per_hour = bytes_per_hour;
+
         rates.pace.admit(1, requests_per_s, now_us())
     }
 
@@ -508,19 +521,22 @@ impl Share {
         self.use_volume(0)
     }
 
-    /// Refuses a file that would use up the volume and then fail, and says when all of it fits.
-    /// Counts nothing.
+    /// Refuses a file that exceeds the remaining volume, before its upload uses that up. The error
+    /// has the time until the whole file fits. This check charges nothing.
     pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
         let per_hour = self.rates.lock().bytes_per_hour;
         let used = self.rates.lock().volume;
+
         if per_hour == 0 {
             return Ok(());
         }
+
         if bytes <= per_hour {
             return used
                 .check_fits(bytes, per_hour, SteadyTime::now().as_millis())
                 .map_err(|wait_s| self.refuse_volume(per_hour, wait_s));
         }
+
         let volume = size::limit_in_words(per_hour);
         Err(NodeError::OutOfRange {
             field: "volume",
@@ -542,6 +558,7 @@ impl Share {
         if per_hour == 0 {
             return Ok(());
         }
+
         let admitted = rates
             .volume
             .admit(bytes, per_hour, SteadyTime::now().as_millis());
@@ -549,9 +566,11 @@ impl Share {
 
         self.remember_if_heavy_writer();
         admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))?;
-        self.group
-            .as_ref()
-            .map_or(Ok(()), |group| group.use_volume(bytes))
+
+        match &self.group {
+            Some(group) => group.use_volume(bytes),
+            None => Ok(()),
+        }
     }
 
     /// Counts bytes that are written already, even beyond the volume. Later writes are refused
@@ -569,16 +588,15 @@ impl Share {
         drop(rates);
 
         self.remember_if_heavy_writer();
-        wait_s.max(
-            self.group
-                .as_ref()
-                .map_or(0, |group| group.overdraw_volume(bytes)),
-        )
+        match &self.group {
+            Some(group) => wait_s.max(group.overdraw_volume(bytes)),
+            None => wait_s,
+        }
     }
 
     fn remember_if_heavy_writer(self: &Arc<Self>) {
         let rates = self.rates.lock();
-        let is_heavy = rates.volume.bytes() >= rates.bytes_per_hour / WRITER_FROM_ONE_IN;
+        let is_heavy = rates.volume.bytes() >= rates.bytes_per_hour / HEAVY_WRITER_DIVISOR;
         drop(rates);
 
         if is_heavy && let Some(writers) = self.writers.upgrade() {
@@ -639,19 +657,22 @@ pub struct Part {
 }
 
 impl Part {
-    /// Keeps its previous amount if the share is used up.
+    /// Takes `more` from the share and its group. If either is used up, nothing changes.
     pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
         let Self {
             share,
             pool,
             amount,
         } = self;
+
         share.try_hold(*pool, more)?;
-        if let Some(group) = &share.group {
-            group
-                .try_hold(*pool, more)
-                .inspect_err(|_| share.release(*pool, more))?;
+        if let Some(group) = &share.group
+            && let Err(error) = group.try_hold(*pool, more)
+        {
+            share.release(*pool, more);
+            return Err(error);
         }
+
         *amount += more;
         Ok(())
     }

@@ -16,11 +16,11 @@ const CLOCK_POLL: Duration = Duration::from_millis(50);
 /// How long [`Cluster::stamp_ms`] extrapolates before it consults the clocks again.
 const STAMP_REFRESH_MS: u64 = 50;
 
-/// The last result of [`Cluster::stamp_ms`]. It runs on by the steady clock, so a jump of the own
-/// clock cannot reach a stamp.
+/// The last result of [`Cluster::stamp_ms`]. It advances with the steady clock, so a jump of this
+/// node's wall clock cannot reach a stamp.
 #[derive(Default)]
 pub(super) struct StampClock {
-    /// What to add to the steady clock, wrapping.
+    /// The difference between the stamp and the steady clock, in wrapping arithmetic.
     offset_ms: AtomicU64,
     valid_until_ms: AtomicU64,
     /// Whether this node has known the cluster's time since its start.
@@ -29,7 +29,7 @@ pub(super) struct StampClock {
 
 impl Cluster {
     /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a
-    /// dead node runs on from its last report, and still outvotes a wrong one.
+    /// dead node is extrapolated from its last report, so it still outvotes a wrong one.
     fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
         let view = self.control.view();
         let peer_status = self.peer_status();
@@ -42,13 +42,12 @@ impl Cluster {
                 peer_status.get(node)?.wall_ms(steady_ms)
             }
         };
-        (
-            view.owners.iter().filter_map(clock_of).collect(),
-            view.owners.len(),
-        )
+
+        let known_ms = view.owners.iter().filter_map(clock_of).collect();
+        (known_ms, view.owners.len())
     }
 
-    /// `None` while this node knows too few clocks to notice a wrong one.
+    /// The cluster's time. It is `None` while this node knows too few clocks to detect a wrong one.
     pub fn time(&self) -> Option<ClusterTime> {
         let own_ms = WallTime::now().as_millis();
         let (known_ms, voters) = self.clocks(own_ms);
@@ -57,11 +56,12 @@ impl Cluster {
 
     /// Like [`Self::time`], but waits a moment on a node that has just started.
     pub async fn wait_for_time(&self) -> Result<ClusterTime, NodeError> {
-        let began = time::mono();
+        let started = time::mono();
+
         loop {
             match self.time() {
                 Some(time) => return Ok(time),
-                None if began.elapsed() >= CLOCK_WAIT => {
+                None if started.elapsed() >= CLOCK_WAIT => {
                     return Err(NodeError::TooFewOwners {
                         answered: 1,
                         need: 2,
@@ -103,8 +103,8 @@ impl Cluster {
         stamp_ms
     }
 
-    /// Waits until [`Self::stamp_ms`] no longer rests on this node's clock alone. Fails on a node
-    /// that has started alone.
+    /// Waits until [`Self::stamp_ms`] no longer depends on this node's clock alone. Fails on a node
+    /// that has started without its peers.
     pub async fn wait_for_stamps(&self) -> Result<(), NodeError> {
         let StampClock {
             valid_until_ms,
@@ -131,19 +131,18 @@ impl Cluster {
         }
     }
 
-    /// What a TTL that begins by this node's clock needs in addition, so that it does not end
-    /// early.
+    /// The time to add to a TTL that starts by this node's clock, so that it does not end early.
     pub fn own_clock_behind_ms(&self) -> u64 {
-        match self.time().filter(|time| time.doubt_ms > 0) {
-            Some(disputed) => disputed
-                .latest_ms()
-                .saturating_sub(WallTime::now().as_millis()),
-            None => self.behind_ms.load(Ordering::Relaxed),
+        match self.time() {
+            Some(time) if time.doubt_ms > 0 => {
+                time.latest_ms().saturating_sub(WallTime::now().as_millis())
+            }
+            _ => self.behind_ms.load(Ordering::Relaxed),
         }
     }
 
-    /// Whether this node has heard all clocks, or has waited long enough. For work that must go on
-    /// in a minority too.
+    /// Whether this node knows the clocks of all owners, or has waited long enough for them. Use it
+    /// for work that must continue in a minority too.
     pub fn knows_time(&self) -> bool {
         if time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX {
             return true;

@@ -1,5 +1,5 @@
 //! Decides which node does work that any node can do, such as calls of objects, timers, jobs and
-//! the link to a second site. An unfit node still votes and answers, and gets such work only if no
+//! the link to a second site. An unfit node still votes and responds, and gets such work only if no
 //! fit node is left.
 
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::key::IndexKey;
 
-/// Each has one bit, and one subsystem that sets it.
+/// A reason why this node is unfit. Each is one bit, and only one subsystem sets it.
 #[derive(Debug, Clone, Copy)]
 pub enum Impairment {
     /// The data disk is full or stalled.
@@ -41,15 +41,17 @@ impl Cluster {
         }
 
         let peer_status = self.peer_status.borrow();
-        let news = peer_status
-            .get(&node)
-            .filter(|peer| peer.status == Status::Up)
-            .and_then(|peer| peer.news.as_ref());
-        news.is_some_and(|news| news.serving == Serving::Yes && !news.alarms.is_impaired())
+        let Some(peer) = peer_status.get(&node) else {
+            return false;
+        };
+        let Some(news) = &peer.news else {
+            return false;
+        };
+        peer.status == Status::Up && news.serving == Serving::Yes && !news.alarms.is_impaired()
     }
 
     /// The candidates that are up, in the order in which they take work: the fit ones, those that
-    /// serve, and the rest. Nodes that know the same agree on it.
+    /// serve, and the rest. Nodes with the same peer statuses compute the same order.
     pub fn by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         let mut up: Vec<NodeId> = candidates
             .into_iter()
@@ -83,6 +85,7 @@ impl Cluster {
         )
     }
 
+    /// Whether this node is the one that does the work that the cluster needs once.
     pub fn works_for_cluster(&self) -> bool {
         self.live_members().first() == Some(&self.who.node)
     }

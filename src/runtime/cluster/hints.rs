@@ -13,36 +13,38 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::hints::{HintFiles, bytes_of};
 
-/// About 17,000 keys of 24 bytes. A key that is written often has one hint in each segment.
+/// A segment holds about 17,000 keys of 24 bytes. A key that is written often has one hint in each.
 const SEGMENT_BYTES: u64 = 512 * 1024;
-/// What the last segment may hold while it cannot be saved.
+/// The limit of the open segment while it cannot be saved. Further hints are dropped.
 const OPEN_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
-/// For all nodes together: 34 million such keys, or three days at 111 writes a second.
+/// The limit for all nodes together. It holds 34 million keys of 24 bytes, or three days at 111
+/// writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// Up to so many refused hints go to the end of the queue. More mean that the node refuses
-/// everything.
+/// The most refused hints that move to the end of the queue. More than this mean that the node
+/// refuses everything.
 const REQUEUED_MAX: usize = 1000;
 
 /// The segment that takes new hints.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenSegment {
     number: u64,
     keys: BTreeSet<IndexKey>,
     unsaved: Vec<IndexKey>,
     bytes: u64,
 }
 
+/// The hints for one node, in the order of delivery.
 #[derive(Debug, Default)]
-struct Queue {
-    /// What is left of the segment under delivery.
+struct HintQueue {
+    /// The remaining hints of the segment under delivery.
     head: VecDeque<IndexKey>,
     head_number: Option<u64>,
     /// The numbers and bytes of the segments that are only on disk.
     closed: BTreeMap<u64, u64>,
-    open: Open,
+    open: OpenSegment,
 }
 
-impl Open {
+impl OpenSegment {
     fn push(&mut self, key: &IndexKey) {
         if self.keys.insert(key.clone()) {
             self.unsaved.push(key.clone());
@@ -50,42 +52,45 @@ impl Open {
         }
     }
 
+    /// Returns this segment, and replaces it with an empty one that has the next number.
     fn take(&mut self) -> Self {
-        mem::replace(
-            self,
-            Self {
-                number: self.number + 1,
-                ..Self::default()
-            },
-        )
+        let next = Self {
+            number: self.number + 1,
+            ..Self::default()
+        };
+        mem::replace(self, next)
     }
 }
 
 #[derive(Debug)]
 pub struct Hints {
-    queues: Mutex<BTreeMap<NodeId, Queue>>,
-    /// Taken first, and only on threads that may block.
+    queues: Mutex<BTreeMap<NodeId, HintQueue>>,
+    /// This lock is taken before `queues`, and only on threads that may block.
     files: Mutex<HintFiles>,
     dropped: AtomicU64,
 }
 
-fn or_lost<T>(result: io::Result<T>) -> Option<T> {
-    result
-        .inspect_err(
-            |error| tracing::warn!(%error, "a file of hints failed; anti-entropy covers its keys"),
-        )
-        .ok()
+/// Logs and discards a file error, because anti-entropy repairs the keys of lost hints.
+fn ok_or_log<T>(result: io::Result<T>) -> Option<T> {
+    match result {
+        Ok(value) => Some(value),
+        Err(error) => {
+            tracing::warn!(%error, "a file of hints failed; anti-entropy covers its keys");
+            None
+        }
+    }
 }
 
 impl Hints {
     /// Starts with the segments of earlier runs.
     pub fn open(files: HintFiles) -> Self {
-        let mut queues = BTreeMap::<NodeId, Queue>::new();
-        for (node, number, bytes) in or_lost(files.list()).into_iter().flatten() {
+        let mut queues = BTreeMap::<NodeId, HintQueue>::new();
+        for (node, number, bytes) in ok_or_log(files.list()).into_iter().flatten() {
             let queue = queues.entry(node).or_default();
             queue.closed.insert(number, bytes);
             queue.open.number = queue.open.number.max(number + 1);
         }
+
         Self {
             queues: Mutex::new(queues),
             files: Mutex::new(files),
@@ -120,18 +125,15 @@ impl Hints {
 
     /// The bytes of all undelivered hints.
     pub fn bytes(&self) -> u64 {
-        let of_queue = |it: &Queue| {
-            it.head
-                .iter()
-                .map(bytes_of)
-                .chain(it.closed.values().copied())
-                .sum::<u64>()
-                + it.open.bytes
+        let queue_bytes = |queue: &HintQueue| {
+            let head: u64 = queue.head.iter().map(bytes_of).sum();
+            let closed: u64 = queue.closed.values().sum();
+            head + closed + queue.open.bytes
         };
-        self.queues.lock().values().map(of_queue).sum()
+        self.queues.lock().values().map(queue_bytes).sum()
     }
 
-    /// Hints that found no room since the start.
+    /// The number of hints that were dropped since the start, because the open segment was full.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -139,9 +141,12 @@ impl Hints {
     /// Whether a node may have missed this key.
     pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let queues = self.queues.lock();
-        queues.get(&node).is_some_and(|it| {
-            !it.closed.is_empty() || it.open.keys.contains(key) || it.head.contains(key)
-        })
+        let Some(queue) = queues.get(&node) else {
+            return false;
+        };
+
+        // A closed segment is only on disk, so it may hold any key.
+        !queue.closed.is_empty() || queue.open.keys.contains(key) || queue.head.contains(key)
     }
 
     pub fn has_unsaved(&self) -> bool {
@@ -158,13 +163,13 @@ impl Hints {
             return;
         }
 
+        // The keys are collected first, so that `queues` is not locked during the disk writes.
         let mut appends = Vec::new();
-        for (node, queue) in self
-            .queues
-            .lock()
-            .iter_mut()
-            .filter(|(_, queue)| !queue.open.unsaved.is_empty())
-        {
+        for (node, queue) in self.queues.lock().iter_mut() {
+            if queue.open.unsaved.is_empty() {
+                continue;
+            }
+
             appends.push((*node, queue.open.number, mem::take(&mut queue.open.unsaved)));
             if queue.open.bytes >= SEGMENT_BYTES {
                 let full = queue.open.take();
@@ -173,7 +178,7 @@ impl Hints {
         }
 
         for (node, number, keys) in appends {
-            or_lost(files.append(node, number, &keys));
+            ok_or_log(files.append(node, number, &keys));
         }
     }
 
@@ -187,7 +192,10 @@ impl Hints {
             return Some(queue.head.len());
         }
 
-        queue.head.drain(..).for_each(|key| queue.open.push(&key));
+        for key in queue.head.drain(..) {
+            queue.open.push(&key);
+        }
+
         let finished = queue.head_number.take();
         let closed = queue.closed.pop_first().map(|(number, _)| number);
         if closed.is_some() {
@@ -202,11 +210,11 @@ impl Hints {
         drop(queues);
 
         if let Some(number) = finished {
-            or_lost(files.remove(node, number));
+            ok_or_log(files.remove(node, number));
         }
 
-        // In key order, neighbours share the blocks of the index.
-        let read = closed.and_then(|number| or_lost(files.read(node, number)));
+        // The hints are sorted, because adjacent keys share blocks of the index.
+        let read = closed.and_then(|number| ok_or_log(files.read(node, number)));
         let sorted: BTreeSet<IndexKey> = read.into_iter().flatten().collect();
         let mut queues = self.queues.lock();
         let head = &mut queues.get_mut(&node)?.head;
@@ -214,7 +222,7 @@ impl Hints {
         Some(head.len())
     }
 
-    /// The next loaded hints of a node. They stay until [`Self::delivered`].
+    /// The next loaded hints of a node. They stay queued until [`Self::delivered`] removes them.
     pub fn next(&self, node: NodeId, at_most: usize) -> Vec<IndexKey> {
         self.queues
             .lock()
@@ -226,22 +234,28 @@ impl Hints {
             .collect()
     }
 
-    /// Takes the outcome for each of the first hints. Those that failed go behind the others.
+    /// Records whether each of the first hints was delivered. Failed ones move behind the others.
     pub fn delivered(&self, node: NodeId, outcomes: &[bool]) {
         let mut queues = self.queues.lock();
-        let Some(Queue { head, .. }) = queues.get_mut(&node) else {
+        let Some(HintQueue { head, .. }) = queues.get_mut(&node) else {
             return;
         };
+
         for is_delivered in outcomes {
-            let failed = head.pop_front().filter(|_| !is_delivered);
-            head.extend(failed);
+            if let Some(key) = head.pop_front()
+                && !is_delivered
+            {
+                head.push_back(key);
+            }
         }
     }
 
     /// Moves the hints under delivery to the end of their queues, and saves all. Blocks.
     pub fn close(&self) {
-        for Queue { head, open, .. } in self.queues.lock().values_mut() {
-            head.drain(..).for_each(|key| open.push(&key));
+        for HintQueue { head, open, .. } in self.queues.lock().values_mut() {
+            for key in head.drain(..) {
+                open.push(&key);
+            }
         }
         self.save();
     }
@@ -252,13 +266,14 @@ impl Hints {
         let Some(queue) = self.queues.lock().remove(&node) else {
             return;
         };
+
         for number in queue
             .closed
             .into_keys()
             .chain(queue.head_number)
             .chain([queue.open.number])
         {
-            or_lost(files.remove(node, number));
+            ok_or_log(files.remove(node, number));
         }
     }
 }
@@ -294,7 +309,7 @@ mod tests {
         assert!(hints.is_pending(ABSENT, &key(0)) && !hints.is_pending(NodeId(3), &key(0)));
         while let Some(count) = hints.load(ABSENT) {
             let accepts =
-                |it: &IndexKey| (*it != key(0) || missing.len() == 1) && missing.remove(it);
+                |hint: &IndexKey| (*hint != key(0) || missing.len() == 1) && missing.remove(hint);
             hints.delivered(
                 ABSENT,
                 &hints

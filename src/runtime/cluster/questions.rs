@@ -1,5 +1,5 @@
-//! Sends diagnostic requests to one node or to all, and names those that do not answer. The answer
-//! to a [`Question`] is JSON.
+//! Sends diagnostic requests to one node or to all, and names those that do not respond. The
+//! response to a [`Question`] is JSON.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use ringfort_proto::diagnostics::diagnosis::{
     DevicesRequest, DiagnosisRequest, DiagnosisResponse, Question,
 };
 
-/// The timeout for an answer from memory. It is short because a console page waits.
-pub const ASK_WITHIN: Duration = Duration::from_millis(1500);
+/// The timeout for a response from memory. It is short, because a console page waits for it.
+pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
 
@@ -36,12 +36,14 @@ pub struct Unanswered {
     pub why: String,
 }
 
+/// Encodes a document as the response to a [`Question`].
 pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
     serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| {
         DiagnosisResponse::Json(Blob(json.into()))
     })
 }
 
+/// Whether only a peer whose release has format level four can decode this request.
 fn needs_level_four(question: &Question) -> bool {
     matches!(
         question,
@@ -53,15 +55,15 @@ fn needs_level_four(question: &Question) -> bool {
     )
 }
 
-/// One node's answer, or why it gave none.
+/// One node's response, or the reason why it gave none.
 pub struct NodeReply {
     pub node: NodeId,
     pub found: Result<DiagnosisResponse, &'static str>,
 }
 
 impl Cluster {
-    /// Asks all members at once, and returns their replies in the order of their ids. `own` is this
-    /// node's answer.
+    /// Sends a request to all members at once, and returns their replies in the order of their ids.
+    /// `own` computes this node's response.
     pub async fn diagnose_all(
         self: &Arc<Self>,
         request: &DiagnosisRequest,
@@ -69,26 +71,31 @@ impl Cluster {
     ) -> Vec<NodeReply> {
         let state = self.control.state();
         let mut own = Some(own);
-        let mut asked = Vec::new();
-        for node in state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| state.member(*node).is_some())
-        {
-            let own = own.take_if(|_| node == self.who.node);
-            asked.push(async move {
+
+        let mut requests = Vec::new();
+        for node in state.members.keys().copied() {
+            if state.member(node).is_none() {
+                continue;
+            }
+
+            let own = if node == self.who.node {
+                own.take()
+            } else {
+                None
+            };
+            requests.push(async move {
                 let found = match own {
                     Some(own) => Ok(own.await),
-                    None => self.diagnose(node, request, ASK_WITHIN).await,
+                    None => self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await,
                 };
                 NodeReply { node, found }
             });
         }
-        join_all(asked).await
+
+        join_all(requests).await
     }
 
-    /// Asks one node. If that is this node, `own` is the answer.
+    /// Sends a request to one node. If that is this node, `own` computes the response.
     pub async fn diagnose_one(
         self: &Arc<Self>,
         node: NodeId,
@@ -98,11 +105,12 @@ impl Cluster {
         if node == self.who.node {
             Ok(own.await)
         } else {
-            self.diagnose(node, request, ASK_WITHIN).await
+            self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await
         }
     }
 
-    /// Asks all other machines at once. The answers begin with this machine's `own`.
+    /// Sends a request to all other members at once. Returns the responses, of which the first is
+    /// this node's `own`, and the machines that gave none.
     pub async fn ask_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         question: Question,
@@ -114,25 +122,30 @@ impl Cluster {
         let others: Vec<_> = others
             .filter_map(|node| Some((*node, state.member(*node)?.name.clone())))
             .collect();
-        let asked = join_all(
+
+        let requests = join_all(
             others
                 .iter()
                 .map(|(node, _)| self.ask_json(*node, question.clone(), within)),
         );
-        let (own, asked) = future::join(own, asked).await;
-        let mut answers = vec![own];
+        let (own, replies) = future::join(own, requests).await;
+
+        let mut responses = vec![own];
         let mut unanswered = Vec::new();
-        for ((_, machine), json) in others.into_iter().zip(asked) {
-            match json.and_then(|json| {
-                serde_json::from_slice(&json.0).map_err(|_other| NOT_UNDERSTOOD.to_owned())
-            }) {
-                Ok(answer) => answers.push(answer),
+        for ((_, machine), reply) in others.into_iter().zip(replies) {
+            let decoded = reply.and_then(|json| {
+                serde_json::from_slice(&json.0).map_err(|_invalid| NOT_UNDERSTOOD.to_owned())
+            });
+            match decoded {
+                Ok(response) => responses.push(response),
                 Err(why) => unanswered.push(Unanswered { machine, why }),
             }
         }
-        (answers, unanswered)
+
+        (responses, unanswered)
     }
 
+    /// Sends a request to one peer, and returns its JSON. The error is a reason to show to users.
     pub async fn ask_json(
         self: &Arc<Self>,
         node: NodeId,
@@ -145,12 +158,14 @@ impl Cluster {
             .member(node)
             .map(|member| member.release.clone())
             .unwrap_or_default();
+
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
         if needs_level_four(&question) && Level::of(&release) < Level::FOUR {
             return Err(format!("it still runs release {release}"));
         }
+
         match self
             .diagnose(node, &DiagnosisRequest::Ask(question), within)
             .await
@@ -181,10 +196,10 @@ impl Cluster {
             request,
         }
         .encode();
-        match tokio::time::timeout(within, self.ask(node, Lane::Bulk, body, within))
-            .await
-            .unwrap_or(Err(NotAnswered::Silent))
-        {
+
+        let result =
+            tokio::time::timeout(within, self.send_request(node, Lane::Bulk, body, within)).await;
+        match result.unwrap_or(Err(NotAnswered::Silent)) {
             Ok(ResponseFrame {
                 response: Response::Diagnosis(found),
                 ..
@@ -202,30 +217,30 @@ impl Cluster {
     /// The index of a node's view of the control state. `None` if it does not respond.
     pub async fn view_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
         // A node responds to this request in any state, from memory.
-        let body = self.frame(Request::Remember, ASK_WITHIN).encode();
-        Some(
-            self.ask(node, Lane::Requests, body, ASK_WITHIN)
-                .await
-                .ok()?
-                .view,
-        )
+        let body = self.frame(Request::Remember, DIAGNOSIS_TIMEOUT).encode();
+        let frame = self
+            .send_request(node, Lane::Requests, body, DIAGNOSIS_TIMEOUT)
+            .await
+            .ok()?;
+        Some(frame.view)
     }
 
     /// The nodes that this one can reach and that serve data, including itself if it serves.
     pub fn serving(&self) -> BTreeSet<NodeId> {
-        let serves = |seen: &PeerState| {
-            let says_so = seen
+        let serves = |peer: &PeerState| {
+            let reports_serving = peer
                 .news
                 .as_ref()
                 .is_some_and(|news| matches!(news.serving, Serving::Yes | Serving::Draining));
-            says_so
-                && seen.link == Link::Good
-                && matches!(seen.status, Status::Up | Status::Suspect)
+            reports_serving
+                && peer.link == Link::Good
+                && matches!(peer.status, Status::Up | Status::Suspect)
         };
+
         let peer_status = self.peer_status();
         let others = peer_status
             .iter()
-            .filter(|(node, seen)| **node != self.who.node && serves(seen))
+            .filter(|(node, peer)| **node != self.who.node && serves(peer))
             .map(|(node, _)| *node);
         others
             .chain(self.is_serving().then_some(self.who.node))

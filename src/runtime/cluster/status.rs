@@ -66,19 +66,17 @@ impl LoadReport {
 pub(super) struct OwnReport {
     load: LoadReport,
     alarms: CodeSet,
-    /// Nodes that are up, but whose link to this one is broken and has raised an alarm.
+    /// The nodes that are up, but whose link to this one is broken and has raised an alarm.
     not_reached: BTreeSet<NodeId>,
 }
 
 impl Cluster {
     /// The nodes that are up or suspect, including this one.
     pub fn live(&self) -> BTreeSet<NodeId> {
-        let there = |(node, seen): (&NodeId, &PeerState)| {
-            matches!(seen.status, Status::Up | Status::Suspect).then_some(*node)
-        };
         self.peer_status()
             .iter()
-            .filter_map(there)
+            .filter(|(_, peer)| matches!(peer.status, Status::Up | Status::Suspect))
+            .map(|(node, _)| *node)
             .chain([self.who.node])
             .collect()
     }
@@ -116,22 +114,27 @@ impl Cluster {
         let broken = self.not_reached();
         let state = self.control.state();
         let live = self.live();
-        let can_serve = |there: &BTreeSet<NodeId>| {
-            margin(&state, there).is_none_or(|margin| margin.left.is_some())
-        };
-        let lacks = broken.iter().any(|node| live.contains(node))
+        let can_serve =
+            |up: &BTreeSet<NodeId>| margin(&state, up).is_none_or(|margin| margin.left.is_some());
+
+        let should_divert = broken.iter().any(|node| live.contains(node))
             && can_serve(&live)
             && !can_serve(&self.reached());
-        if lacks { broken } else { BTreeSet::new() }
+        if should_divert {
+            broken
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// Whether this node has seen a majority of the data owners up since it started. Until then it
-    /// has too few nodes to ask.
+    /// knows too few nodes to send requests to.
     #[must_use]
-    pub fn has_met(&self) -> bool {
-        if self.met.load(Ordering::Acquire) {
+    pub fn has_seen_majority(&self) -> bool {
+        if self.seen_majority.load(Ordering::Acquire) {
             return true;
         }
+
         let state = self.control.state();
         let live = self.live();
         let owners = state
@@ -140,14 +143,15 @@ impl Cluster {
             .keys()
             .filter(|node| live.contains(node))
             .count();
-        let met = 2 * owners > state.layout.nodes.len();
-        if met {
-            self.met.store(true, Ordering::Release);
+
+        let seen_majority = 2 * owners > state.layout.nodes.len();
+        if seen_majority {
+            self.seen_majority.store(true, Ordering::Release);
         }
-        met
+        seen_majority
     }
 
-    /// Wakes when a peer's status changes, or whether it serves.
+    /// Subscribes to changes of a peer's status, or of whether it serves.
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
     }
@@ -203,6 +207,7 @@ impl Cluster {
             .iter()
             .filter(|alarm| alarm.subject == Subject::Node(self.who.node));
         let broken = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
+
         let mut report = self.report.lock();
         report.alarms = own.map(|alarm| alarm.code).collect();
         report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
@@ -219,41 +224,43 @@ impl Cluster {
                 peer.news.as_ref().map(|news| news.serving),
             )
         };
-        self.peer_status.send_if_modified(|shown| {
-            if **shown == peer_status {
+        self.peer_status.send_if_modified(|current| {
+            if **current == peer_status {
                 return false;
             }
 
-            let is_changed = shown.iter().map(status).ne(peer_status.iter().map(status));
-            *shown = Arc::new(peer_status);
+            let is_changed = current
+                .iter()
+                .map(status)
+                .ne(peer_status.iter().map(status));
+            *current = Arc::new(peer_status);
             is_changed
         });
     }
 }
 
-/// How many more machines can fail before a request does, if the nodes in `there` are up. `None` if
+/// How many more machines can fail before a request does, if the nodes in `up` are up. `None` if
 /// no data is placed.
-pub fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
-    survives::survives(&state.layout, there, &state.user_numbers())
+pub fn margin(state: &State, up: &BTreeSet<NodeId>) -> Option<Margin> {
+    survives::survives(&state.layout, up, &state.user_numbers())
         .strict
         .map(|margins| margins.machines)
 }
 
 /// Whether every owner is synced and no partition is moving.
 pub fn is_synced(state: &State) -> bool {
-    let whole = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
+    let is_list_synced = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
     state
         .layout
         .assignments()
-        .all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
+        .all(|(_, assignment)| assignment.next.is_none() && is_list_synced(&assignment.now))
 }
 
 /// A member's drain, unless it has expired by this node's wall clock.
 pub fn drain_of(member: &Member) -> Option<Drain> {
-    let lasts = |drain: &&Drain| {
-        drain
-            .until_ms
-            .is_none_or(|until| until > WallTime::now().as_millis())
-    };
-    member.drain.as_ref().filter(lasts).cloned()
+    let drain = member.drain.as_ref()?;
+    match drain.until_ms {
+        Some(until_ms) if until_ms <= WallTime::now().as_millis() => None,
+        _ => Some(drain.clone()),
+    }
 }

@@ -30,6 +30,7 @@ use ringfort_proto::message::Ended;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
 
+/// Why a request to a peer got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotAnswered {
     /// The request never left this machine, so it had no effect.
@@ -51,25 +52,26 @@ pub enum Lane {
 
 /// The transport to other nodes.
 pub trait Wire: Send + Sync + 'static {
-    /// Sends a request. The answer arrives within the time, or not at all.
-    fn ask(
+    /// Sends a request. The response arrives before the timeout `within`, or not at all.
+    fn send_request(
         &self,
         to: NodeId,
         lane: Lane,
         body: &[u8],
         within: Duration,
     ) -> Waiting<Result<Vec<u8>, NotAnswered>>;
-    /// Sends a one-way message, best effort.
-    fn say(&self, to: NodeId, body: Vec<u8>);
+
+    /// Sends a one-way message, which may be lost.
+    fn send_notice(&self, to: NodeId, body: Vec<u8>);
 
     /// Sets the addresses at which to call a member.
-    fn look_for(&self, node: NodeId, addresses: Vec<String>);
+    fn set_addresses(&self, node: NodeId, addresses: Vec<String>);
 
     /// Adds an address at which a member may be.
-    fn find(&self, node: NodeId, address: String);
+    fn add_address(&self, node: NodeId, address: String);
 
     /// The address at which a member is connected, if it is.
-    fn reaches_at(&self, node: NodeId) -> Option<String>;
+    fn connected_address(&self, node: NodeId) -> Option<String>;
 
     /// The recent round-trip time to a member, if known.
     fn round_trip(&self, to: NodeId) -> Option<Duration>;
@@ -78,10 +80,10 @@ pub trait Wire: Send + Sync + 'static {
     fn pings(&self, to: NodeId) -> Pings;
 
     /// The time since anything arrived from a member. `None` if nothing ever did.
-    fn heard_ago(&self, from: NodeId) -> Option<Duration>;
+    fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to connect to a member for requests. It may still hear from
-    /// that member.
+    /// Whether this node has failed to connect to a member for requests. It may still receive
+    /// messages from that member.
     fn is_down(&self, to: NodeId) -> bool;
 
     /// Bytes queued for all members.
@@ -101,7 +103,7 @@ pub struct Known {
 /// The control state at one point of its log.
 pub struct View {
     pub index: u64,
-    /// The index that another node must have before it answers a request of this view.
+    /// The index that another node must have reached before it serves a request of this view.
     pub needed: u64,
     pub state: Arc<State>,
     /// The members that own a partition.
@@ -115,14 +117,18 @@ pub struct View {
     closed: BTreeSet<String>,
     /// The source that owns each mirrored bucket.
     mirrors: BTreeMap<String, String>,
-    /// By the id of the bucket whose changes they hold.
+    /// The change logs, by the id of the bucket whose changes they hold.
     pub logs: BTreeMap<BucketId, Log>,
 }
 
 impl View {
-    /// A leader can die after it has told only one node of a change. The others then lack it until
-    /// the next election, so requests must not wait for a change that concerns no data.
+    /// Builds the view that follows this one. `needed` stays the same if only parts of the state
+    /// have changed that concern no data.
+    ///
+    /// A leader can die after it has notified only one node of a change. The others then lack that
+    /// change until the next election, so requests must not wait for it unless they have to.
     pub fn following(&self, index: u64, state: Arc<State>) -> Self {
+        // The parts that concern no data are copied over, so that the comparison ignores them.
         let mut old = State {
             audit: state.audit.clone(),
             access_audit: state.access_audit.clone(),
@@ -133,6 +139,7 @@ impl View {
         old.sections.session_audit = state.sections.session_audit.clone();
         old.invites = state.invites.clone();
         old.sessions = state.sessions.clone();
+
         let needed = if old == *state {
             self.needed.min(index)
         } else {
@@ -155,10 +162,12 @@ impl View {
             .values()
             .map(|bucket| (bucket.id, known(bucket)))
             .collect();
+
         let closed = state
             .unfinished_restores()
             .flat_map(|restore| restore.closed)
             .collect();
+
         let mirrors = state
             .sections
             .sources
@@ -167,6 +176,7 @@ impl View {
         let mirrors = mirrors
             .map(|(name, source)| (source.definition.bucket.clone(), name.clone()))
             .collect();
+
         let first = state.sections.first_bucket_scoped_by_name;
         let newer = state
             .user_buckets()
@@ -174,6 +184,7 @@ impl View {
         let name_hashes = newer
             .map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes())))
             .collect();
+
         let linked = state
             .site_link()
             .into_iter()
@@ -181,12 +192,13 @@ impl View {
         let linked = linked
             .filter_map(|name| Some(state.buckets.get(name)?.id))
             .collect();
+
         let mut owners = BTreeSet::new();
-        state
-            .layout
-            .assignments()
-            .for_each(|(_, assignment)| owners.extend(assignment.now.owners.iter().copied()));
+        for (_, assignment) in state.layout.assignments() {
+            owners.extend(assignment.now.owners.iter().copied());
+        }
         owners.retain(|node| state.member(*node).is_some());
+
         Self {
             index,
             needed: index,
@@ -206,6 +218,7 @@ impl View {
         let stamp_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
         let written_ms =
             stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
+
         if self.linked.contains(&key.bucket()) {
             exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
         } else {
@@ -214,8 +227,8 @@ impl View {
     }
 
     /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so
-    /// that a second site recognises a retry. A bucket that began with its id keeps that, or a
-    /// retry would count twice.
+    /// that a second site recognises a retry. An older bucket that is scoped by its id stays so,
+    /// because otherwise a retry would count twice.
     pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),
@@ -239,6 +252,7 @@ impl View {
         let Some(source) = self.mirrors.get(bucket) else {
             return Ok(());
         };
+
         let why = format!(
             "bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file"
         );
@@ -269,18 +283,15 @@ impl View {
     /// Fails unless these nodes include a read quorum of each partition of a bucket.
     pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
         let known = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
-        self.state
-            .layout
-            .assignments()
-            .try_for_each(|(_, assignment)| {
-                let layout::Quorum { owners, need } = assignment.reads(known.numbers);
-                let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
-                if answered >= need {
-                    Ok(())
-                } else {
-                    Err(NodeError::TooFewOwners { answered, need })
-                }
-            })
+
+        for (_, assignment) in self.state.layout.assignments() {
+            let layout::Quorum { owners, need } = assignment.reads(known.numbers);
+            let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
+            if answered < need {
+                return Err(NodeError::TooFewOwners { answered, need });
+            }
+        }
+        Ok(())
     }
 
     /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a
@@ -310,14 +321,14 @@ impl View {
 
     /// A user's bucket, even while it is being restored.
     pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        let known = self
-            .state
-            .buckets
-            .get(bucket)
-            .filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
-        known.ok_or_else(|| NodeError::NoSuchBucket {
-            name: bucket.to_owned(),
-        })
+        match self.state.buckets.get(bucket) {
+            Some(found) if !key::is_internal_bucket(bucket) && !restore::is_marker(bucket) => {
+                Ok(found)
+            }
+            _ => Err(NodeError::NoSuchBucket {
+                name: bucket.to_owned(),
+            }),
+        }
     }
 
     pub fn bucket(&self, id: BucketId) -> Option<Known> {

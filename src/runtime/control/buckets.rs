@@ -19,13 +19,14 @@ pub struct BucketOptions {
     /// `Some(None)` removes the time to live.
     pub ttl_ms: Option<Option<u64>>,
     pub class: Option<Class>,
-    /// Only for a map bucket. They never change.
+    /// The strong fields of a map bucket. They cannot change after its creation.
     pub strong_fields: Option<BTreeSet<String>>,
-    /// It never changes.
+    /// The partitioning cannot change after the bucket's creation.
     pub partition_by: Option<PartitionBy>,
 }
 
 impl BucketOptions {
+    /// Chooses the control command that can express these options.
     pub fn command(self, name: &str, definition: Definition) -> Command {
         if self.partition_by == Some(PartitionBy::Prefix) {
             let strong = self.strong_fields.unwrap_or_default();
@@ -36,16 +37,15 @@ impl BucketOptions {
             });
         }
 
-        match self
-            .strong_fields
-            .filter(|strong| !strong.is_empty() || definition.kind == Kind::Map)
-        {
-            Some(strong) => Command::Schema(SchemaCommand::PutMap {
-                name: name.to_owned(),
-                definition,
-                strong,
-            }),
-            None => Command::PutBucket {
+        match self.strong_fields {
+            Some(strong) if !strong.is_empty() || definition.kind == Kind::Map => {
+                Command::Schema(SchemaCommand::PutMap {
+                    name: name.to_owned(),
+                    definition,
+                    strong,
+                })
+            }
+            _ => Command::PutBucket {
                 name: name.to_owned(),
                 definition,
             },
@@ -70,18 +70,22 @@ impl Control {
                 "this name is reserved for restores".to_owned(),
             )));
         }
+
         let known = self
             .state()
             .buckets
             .get(name)
             .map(|bucket| bucket.definition.clone());
-        if let Some(wanted) = options.partition_by.take_if(|_| known.is_some()) {
-            self.state().check_partition_by(name, wanted)?;
+        if known.is_some()
+            && let Some(requested) = options.partition_by.take()
+        {
+            self.state().check_partition_by(name, requested)?;
         }
 
         let definition = with_options(known.unwrap_or_default(), &options);
         self.state()
             .check_no_new_ttl_on_linked_map(name, &definition)?;
+
         let command = options.command(name, definition);
         let applied = self.submit(caller, command).await?;
         if applied == Applied::Made {
@@ -101,7 +105,9 @@ impl Control {
 /// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set
 /// them too.
 pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
-    if let Some(n) = options.n.filter(|n| *n != old.n) {
+    if let Some(n) = options.n
+        && n != old.n
+    {
         let majority = n / 2 + 1;
         old = Definition {
             n,
@@ -110,6 +116,7 @@ pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition 
             ..old
         };
     }
+
     Definition {
         kind: options.kind.unwrap_or(old.kind),
         r: options.r.unwrap_or(old.r),

@@ -8,6 +8,7 @@ use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct CatchUps {
+    /// The number of queries that have started, which is also the number of the newest one.
     begun: AtomicU64,
     /// The number of the newest finished query. The holder of the lock runs the next one.
     ended: Mutex<u64>,
@@ -15,17 +16,18 @@ pub(crate) struct CatchUps {
 
 impl CatchUps {
     /// Returns once a query that started after this call has finished, successfully or not. An
-    /// older query may predate the change that the caller looks for. Runs `ask` unless another
-    /// caller has run such a query.
-    pub(crate) async fn after_now(&self, ask: impl Future<Output = ()>) {
+    /// older query may predate the change that the caller needs. Runs `query` unless another caller
+    /// has run such a query.
+    pub(crate) async fn after_now(&self, query: impl Future<Output = ()>) {
         let begun = self.begun.load(Ordering::Acquire);
         let mut ended = self.ended.lock().await;
         if *ended > begun {
             return;
         }
-        // If this caller is cancelled, its number never finishes and the next caller asks again.
+
+        // If this caller is cancelled, its query never finishes, and the next caller runs its own.
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
-        ask.await;
+        query.await;
         *ended = number;
     }
 }
@@ -43,38 +45,38 @@ mod tests {
     #[tokio::test]
     async fn all_that_came_while_one_asked_share_the_next_question() {
         let shared = CatchUps::default();
-        let asked = AtomicU64::new(0);
-        let answers = Semaphore::new(0);
-        let ask = async || {
-            asked.fetch_add(1, Ordering::Relaxed);
-            answers.acquire().await.unwrap().forget();
+        let queries = AtomicU64::new(0);
+        let responses = Semaphore::new(0);
+        let query = async || {
+            queries.fetch_add(1, Ordering::Relaxed);
+            responses.acquire().await.unwrap().forget();
         };
-        let mut first = Box::pin(shared.after_now(ask()));
+        let mut first = Box::pin(shared.after_now(query()));
         assert!(futures_util::poll!(&mut first).is_pending());
-        let mut others = Box::pin(join_all((0..100).map(|_| shared.after_now(ask()))));
+        let mut others = Box::pin(join_all((0..100).map(|_| shared.after_now(query()))));
         assert!(futures_util::poll!(&mut others).is_pending());
-        answers.add_permits(1);
+        responses.add_permits(1);
         first.await;
         // The first answer may predate these callers.
         assert!(futures_util::poll!(&mut others).is_pending());
-        answers.add_permits(1);
+        responses.add_permits(1);
         others.await;
-        assert_eq!(asked.into_inner(), 2);
+        assert_eq!(queries.into_inner(), 2);
     }
 
     #[tokio::test]
     async fn whoever_goes_away_while_it_asks_leaves_the_question_to_the_next() {
         let shared = Arc::new(CatchUps::default());
-        let asked = AtomicU64::new(0);
+        let queries = AtomicU64::new(0);
         let mut gone = Box::pin(shared.after_now(std::future::pending()));
         assert!(futures_util::poll!(&mut gone).is_pending());
-        let ask = async || {
-            asked.fetch_add(1, Ordering::Relaxed);
+        let query = async || {
+            queries.fetch_add(1, Ordering::Relaxed);
         };
-        let mut waiting = Box::pin(shared.after_now(ask()));
+        let mut waiting = Box::pin(shared.after_now(query()));
         assert!(futures_util::poll!(&mut waiting).is_pending());
         drop(gone);
         waiting.await;
-        assert_eq!(asked.into_inner(), 1);
+        assert_eq!(queries.into_inner(), 1);
     }
 }

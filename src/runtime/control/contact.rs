@@ -22,7 +22,7 @@ const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.
-fn goes_without(caller: &Caller, need: Need) -> bool {
+fn is_exempt(caller: &Caller, need: Need) -> bool {
     caller.via == Via::Local
         || match need {
             Need::Operate | Need::Admin => false,
@@ -54,11 +54,13 @@ impl Control {
         if now < BootTime::from_millis(self.contact_until_ms.load(Ordering::Relaxed)) {
             return None;
         }
+
         // The group measures the age with a clock that stops during a suspend.
         let age = self
             .group
             .contact_age()
             .map(|age| age + pulse::stood_still_within(age));
+
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
                 let until = now + (CONTROL_CONTACT_MAX - age);
@@ -78,12 +80,14 @@ impl Control {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
         }
-        if goes_without(caller, need) {
+        if is_exempt(caller, need) {
             return Ok(());
         }
-        let began = time::mono();
+
+        let started = time::mono();
         while self.age().is_some() {
-            if began.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(began) {
+            if started.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(started)
+            {
                 return Err(NodeError::NoContact {
                     age: self.group.contact_age(),
                 });
@@ -96,7 +100,7 @@ impl Control {
 
 #[cfg(test)]
 mod tests {
-    use super::goes_without;
+    use super::is_exempt;
     use crate::caller::Caller;
     use ringfort_proto::access::audit::Via;
     use ringfort_proto::access::scope::{Need, Scope};
@@ -109,7 +113,7 @@ mod tests {
             ..Caller::anonymous(None)
         };
         for via in [Via::Token, Via::Session] {
-            let without = |need| goes_without(&by(via), need);
+            let without = |need| is_exempt(&by(via), need);
             assert!(!without(Need::Operate) && !without(Need::Admin));
             for need in [
                 Need::ReadValues,
@@ -123,7 +127,7 @@ mod tests {
             }
         }
         for need in [Need::Operate, Need::Admin, Need::Owner] {
-            assert!(goes_without(&by(Via::Local), need), "{need:?}");
+            assert!(is_exempt(&by(Via::Local), need), "{need:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Lets months pass for a test. A node distrusts a wall clock that moves alone, and would remove
-//! nothing for days. So this drill also moves the boot time that the wall clock is compared with.
+//! Simulates the passing of months for a test. A node distrusts a wall clock that moves alone, and
+//! would remove nothing for days. So this drill also moves the boot time that it is compared with.
 //! Timeouts and leases keep their real clock.
 
 use std::path::Path;
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::{CUT_FILE, number_of, read};
 use ringfort_base::time::{self, BootTime, WallTime};
 
-/// Its lock makes both clocks move in one step.
+/// The simulated age. Its lock makes both clocks move in one step.
 static AGE_MS: Mutex<u64> = Mutex::new(0);
 
 /// Applies the age at the start of a process, which would otherwise begin in the past.

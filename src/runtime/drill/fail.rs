@@ -12,10 +12,10 @@ use ringfort_base::cgroup::Group;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 
-/// Tasks that wait for the lock: more than a runtime has threads.
+/// The number of tasks that wait for the lock. It exceeds the number of threads in a runtime.
 const BLOCKED_TASKS: usize = 1024;
 /// Bytes allocated at a time until memory runs out.
-const GULP: usize = 4 * 1024 * 1024;
+const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
 
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
 static PANIC_IN_BODY: AtomicBool = AtomicBool::new(false);
@@ -67,22 +67,23 @@ impl Failures {
     }
 
     /// Causes each failure whose word is new.
-    pub(super) fn look(&mut self, text: &str) {
+    pub(super) fn trigger_new(&mut self, text: &str) {
         let now = named(text, self.node);
-        now.difference(&self.seen)
-            .for_each(|failure| fail(*failure));
+        for failure in now.difference(&self.seen) {
+            fail(*failure);
+        }
         self.seen = now;
     }
 }
 
 fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
-    let words = text
+    let keywords = text
         .split_whitespace()
         .filter_map(|word| match word.split_once('@') {
             Some((word, number)) => (number == node.to_string()).then_some(word),
             None => Some(word),
         });
-    words
+    keywords
         .filter_map(|word| ALL.iter().find(|(name, _)| *name == word))
         .map(|(_, failure)| *failure)
         .collect()
@@ -90,31 +91,31 @@ fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
 
 /// Called when a request begins. Panics if a drill has ordered it.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-pub fn meet_request() {
-    if is_next(&PANIC_IN_REQUEST) {
+pub fn maybe_panic_in_request() {
+    if take_flag(&PANIC_IN_REQUEST) {
         panic!("a drill made this request panic");
     }
 }
 
 /// Called when a piece of a body is sent.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-pub fn meet_body() {
-    if is_next(&PANIC_IN_BODY) {
+pub fn maybe_panic_in_body() {
+    if take_flag(&PANIC_IN_BODY) {
         panic!("a drill made this body panic");
     }
 }
 
 /// Called when a piece of a body is passed on.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-pub fn meet_feed() {
-    if is_next(&PANIC_IN_FEED) {
+pub fn maybe_panic_in_feed() {
+    if take_flag(&PANIC_IN_FEED) {
         panic!("a drill made this feed panic");
     }
 }
 
-/// True once for each order.
-fn is_next(ordered: &AtomicBool) -> bool {
-    ordered.load(Ordering::Relaxed) && ordered.swap(false, Ordering::SeqCst)
+/// Clears the flag, and returns whether it was set. The load saves a write in the usual case.
+fn take_flag(flag: &AtomicBool) -> bool {
+    flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::SeqCst)
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
@@ -129,14 +130,14 @@ fn fail(failure: Failure) {
         })),
         Failure::Abort => std::process::abort(),
         Failure::Segv => memory::segfault(),
-        Failure::Deadlock => block_all(),
+        Failure::Deadlock => block_all_threads(),
         Failure::Exit1 | Failure::Loop => exit::drill(),
-        Failure::Oom => take_all(),
+        Failure::Oom => exhaust_memory(),
     }
 }
 
 /// Blocks all threads of the runtime on a lock that is never released.
-fn block_all() {
+fn block_all_threads() {
     let held = thread::Builder::new().name("drill".to_owned()).spawn(|| {
         let _held = LOCK.lock();
         loop {
@@ -146,6 +147,7 @@ fn block_all() {
     if held.is_err() {
         return;
     }
+
     // A task that gets the lock before the thread does releases it and tries again.
     for _ in 0..BLOCKED_TASKS {
         worker::spawn("drilled lock", async {
@@ -158,7 +160,7 @@ fn block_all() {
 }
 
 /// Allocates until the kernel kills the process, but only in a cgroup with a memory limit.
-fn take_all() {
+fn exhaust_memory() {
     if Group::own().and_then(|group| group.limit()).is_none() {
         tracing::error!(
             "a drill would take all memory of this machine: put this node into a control group with a limit first"
@@ -168,8 +170,8 @@ fn take_all() {
     let taken = thread::Builder::new().name("drill".to_owned()).spawn(|| {
         let mut all = Vec::new();
         loop {
-            // Not zero, or the kernel would not back the pages.
-            all.push(vec![1_u8; GULP]);
+            // The bytes must not be zero, or the kernel would not back the pages.
+            all.push(vec![1_u8; ALLOCATION_BYTES]);
             std::hint::black_box(&all);
         }
     });
@@ -183,12 +185,12 @@ mod tests {
 
     #[test]
     fn only_the_named_node_fails_and_not_for_what_stood_there_before() {
-        let wanted = |text| named(text, NodeId(2)).into_iter().collect::<Vec<_>>();
+        let failures_in = |text| named(text, NodeId(2)).into_iter().collect::<Vec<_>>();
         assert_eq!(
-            wanted("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
+            failures_in("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
             [Failure::Abort, Failure::Oom]
         );
-        assert_eq!(wanted("abort@22 abort@ @2"), []);
+        assert_eq!(failures_in("abort@22 abort@ @2"), []);
         let before = Failures::begin("abort@2 exit1-always@2", NodeId(2));
         assert!(before.seen.contains(&Failure::Abort) && !before.seen.contains(&Failure::Loop));
     }

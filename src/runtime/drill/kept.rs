@@ -1,4 +1,4 @@
-//! A task panics while the drill file says `panic-kept`. This exercises task restarts, and the
+//! A task panics while the drill file contains `panic-kept`. This exercises task restarts, and the
 //! takeover when they do not help.
 
 use std::path::PathBuf;
@@ -7,20 +7,20 @@ use crate::drill::{CUT_FILE, read};
 use crate::worker;
 use ringfort_base::limits::CUT_FILE_EVERY;
 
-const WORD: &str = "panic-kept";
+const KEYWORD: &str = "panic-kept";
 
 /// Starts to poll the drill file, if the environment names one.
 pub fn begin() {
     let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
         return;
     };
-    worker::keep("drilled", move || fail_on_order(path.clone()));
+    worker::keep("drilled", move || panic_on_keyword(path.clone()));
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-async fn fail_on_order(path: PathBuf) {
+async fn panic_on_keyword(path: PathBuf) {
     loop {
-        if read(&path).split_whitespace().any(|word| word == WORD) {
+        if read(&path).split_whitespace().any(|word| word == KEYWORD) {
             panic!("a drill made this task fail");
         }
         tokio::time::sleep(CUT_FILE_EVERY).await;

@@ -1,4 +1,4 @@
-//! Turns parts off while the drill file says so, to show their cost and the effect of their
+//! Turns parts off while the drill file names them, to show their cost and the effect of their
 //! absence. `no-box` stops the black box, and `no-seats` the choice of voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ static NO_BOX: AtomicBool = AtomicBool::new(false);
 static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
 
 /// Turns off the parts that the text names, and turns on the others.
-pub(super) fn look(text: &str) {
+pub(super) fn apply(text: &str) {
     let parts = [
         ("no-box", "the black box", &NO_BOX),
         (
@@ -17,7 +17,7 @@ pub(super) fn look(text: &str) {
         ),
     ];
     for (word, part, is_off) in parts {
-        let named = text.split_whitespace().any(|said| said == word);
+        let named = text.split_whitespace().any(|given| given == word);
         if is_off.swap(named, Ordering::Relaxed) != named {
             tracing::warn!("a drill turned {part} {}", if named { "off" } else { "on" });
         }

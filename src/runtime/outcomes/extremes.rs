@@ -15,17 +15,17 @@ use ringfort_observe::outcomes::Series;
 /// Rows of each list.
 pub const ROWS_MAX: usize = 20;
 
-/// So that imports or uploads do not fill the list of slow requests.
+/// The most slow requests of one series, so that imports or uploads do not fill the list.
 const ALIKE_MAX: usize = 3;
 
 /// A faster request is never listed, and costs one comparison.
 const SLOW_US_MIN: u64 = 10_000;
 
 /// One request in this many is sampled for its key.
-const SAMPLED: u64 = 64;
+const SAMPLE_ONE_IN: u64 = 64;
 
-/// Keys that are counted. Any key with a hundredth of the requests is among them (Misra and Gries,
-/// 1982).
+/// The most keys that are counted. Any key with a hundredth of the requests is among them (Misra
+/// and Gries, 1982).
 const KEYS_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -35,13 +35,13 @@ pub struct SlowRequest {
     pub machine: String,
     #[serde(flatten)]
     pub series: Series,
-    /// The sum of the three phases. A wait that the client asked for is left out.
+    /// The sum of the three phases. It excludes a wait that the client requested.
     pub time_us: u64,
-    /// Waiting for a request slot.
+    /// The time spent waiting for a request slot.
     pub admission_us: u64,
-    /// Waiting for the client to send its body.
+    /// The time spent waiting for the client to send its body.
     pub body_us: u64,
-    /// The disk, the other machines or the app.
+    /// The time spent on the disk, the other machines or the app.
     pub work_us: u64,
 }
 
@@ -50,8 +50,9 @@ pub type BusyKey = (String, Vec<u8>);
 
 #[derive(Default)]
 pub struct Extremes {
-    /// The fastest request of a full list.
+    /// The duration of the fastest request in the current list if that is full, and otherwise 0.
     floor_us: AtomicU64,
+    /// Both arrays hold the current period, and then the previous one.
     slow: Mutex<[Vec<SlowRequest>; 2]>,
     keys: Mutex<[BTreeMap<BusyKey, u64>; 2]>,
 }
@@ -60,15 +61,19 @@ pub struct Extremes {
 /// took.
 #[inline]
 pub fn is_sampled(number: u64) -> bool {
-    number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLED
+    number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLE_ONE_IN
 }
 
 /// Sorts the slowest first, and cuts the list.
 pub fn keep_slowest(all: &mut Vec<SlowRequest>) {
-    all.sort_by_key(|it| std::cmp::Reverse(it.time_us));
+    all.sort_by_key(|listed| std::cmp::Reverse(listed.time_us));
     for request in std::mem::take(all) {
         if all.len() < ROWS_MAX
-            && all.iter().filter(|it| it.series == request.series).count() < ALIKE_MAX
+            && all
+                .iter()
+                .filter(|listed| listed.series == request.series)
+                .count()
+                < ALIKE_MAX
         {
             all.push(request);
         }
@@ -90,19 +95,19 @@ impl Extremes {
         request: impl FnOnce() -> SlowRequest,
     ) {
         let [current, _] = &mut *self.slow.lock();
-        if current
+        let slower_alike = current
             .iter()
-            .filter(|it| it.time_us >= time_us && is_alike(&it.series))
-            .count()
-            < ALIKE_MAX
-        {
-            current.push(request());
-            keep_slowest(current);
-            self.floor_us.store(
-                current.get(ROWS_MAX - 1).map_or(0, |last| last.time_us),
-                Ordering::Relaxed,
-            );
+            .filter(|listed| listed.time_us >= time_us && is_alike(&listed.series))
+            .count();
+        if slower_alike >= ALIKE_MAX {
+            return;
         }
+
+        current.push(request());
+        keep_slowest(current);
+
+        let floor_us = current.get(ROWS_MAX - 1).map_or(0, |last| last.time_us);
+        self.floor_us.store(floor_us, Ordering::Relaxed);
     }
 
     pub fn note_key(&self, key: BusyKey) {
@@ -118,11 +123,12 @@ impl Extremes {
     }
 
     pub fn begin_period(&self) {
-        fn turn<T: Default>([current, before]: &mut [T; 2]) {
+        fn rotate<T: Default>([current, before]: &mut [T; 2]) {
             *before = std::mem::take(current);
         }
-        turn(&mut self.slow.lock());
-        turn(&mut self.keys.lock());
+
+        rotate(&mut self.slow.lock());
+        rotate(&mut self.keys.lock());
         self.floor_us.store(0, Ordering::Relaxed);
     }
 
@@ -130,13 +136,13 @@ impl Extremes {
         self.slow.lock().concat()
     }
 
-    /// Keys with an estimate of their requests. A key may come twice. One that was sampled once is
-    /// left out.
+    /// The busiest keys, with an estimate of their requests. A key may appear once for each period.
+    /// A key that was sampled only once is left out.
     pub fn busiest(&self) -> Vec<(BusyKey, u64)> {
         let periods = self.keys.lock();
         let repeated = periods.iter().flatten().filter(|(_, count)| **count > 1);
         repeated
-            .map(|(key, count)| (key.clone(), count * SAMPLED))
+            .map(|(key, count)| (key.clone(), count * SAMPLE_ONE_IN))
             .collect()
     }
 }

@@ -16,13 +16,13 @@ use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_proto::control::copy::COPY_IS_ISOLATED;
 
-const AUTHORITIES_KEPT: Duration = Duration::from_secs(60);
+const AUTHORITIES_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Calls {
     pub proxy: Option<Proxy>,
     direct: Vec<String>,
-    /// PEM text or a file. They count beside those of the system.
+    /// The site's authorities, as PEM text or a file. They are trusted in addition to the system's.
     authorities: Option<String>,
     loaded: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
     /// The cluster is a restored copy.
@@ -66,52 +66,53 @@ impl Calls {
                 .iter()
                 .any(|entry| proxy::is_exempt(entry, &endpoint.address()))
         };
-        endpoint.proxy = self
-            .proxy
-            .clone()
-            .filter(|_| !endpoint.is_loopback() && !is_exempt());
+        endpoint.proxy = match &self.proxy {
+            Some(proxy) if !endpoint.is_loopback() && !is_exempt() => Some(proxy.clone()),
+            _ => None,
+        };
     }
 
-    /// After an error the server has received no request.
+    /// Connects to a server. After an error, the server has received no request.
     pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
         self.check_allowed()?;
         self.route(endpoint);
+
         if !endpoint.is_tls {
-            return Ok(Box::new(
-                Box::pin(endpoint.connect_tcp())
-                    .await
-                    .map_err(|error| error.to_string())?,
-            ));
+            let stream = Box::pin(endpoint.connect_tcp())
+                .await
+                .map_err(|error| error.to_string())?;
+            return Ok(Box::new(stream));
         }
+
         Box::pin(endpoint.connect(self.authorities().await?))
             .await
             .map_err(|why| {
                 if !matches!(why, ConnectError::UnknownIssuer { .. }) {
                     return why.to_string();
                 }
-                // The owner may add the authority to the system's now.
+                // The cache is cleared, because the owner may now add the authority to the system.
                 *self.loaded.lock() = None;
                 format!("{why}; give the server's authority in `call_ca`")
             })
     }
 
+    /// The trusted authorities. They are cached for a minute.
     pub async fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
-        if let Some((_, kept)) = self
-            .loaded
-            .lock()
-            .clone()
-            .filter(|(at, _)| at.elapsed() < AUTHORITIES_KEPT)
+        if let Some((loaded_at, cached)) = self.loaded.lock().clone()
+            && loaded_at.elapsed() < AUTHORITIES_TTL
         {
-            return Ok(kept);
+            return Ok(cached);
         }
+
         let own = self.authorities.clone();
         let load = move || match own {
-            // A container may have none of the system.
+            // A container may have no system authorities, so a failure to load those is ignored.
             Some(own) => roots::load(Some(&own))
                 .map(|own| [own, roots::load(None).unwrap_or_default()].concat())
                 .map_err(|why| format!("`call_ca`: {why}")),
             None => roots::load(None),
         };
+
         let loaded = worker::block("reading certificate authorities", move || {
             Ok(load().map(roots::store))
         });

@@ -39,18 +39,17 @@ impl HubSettings {
             Err(_unset) => (None, None),
         };
 
-        let every = config
+        let every_ms = config
             .named("check_in_every")
             .and_then(|text| units::parse_duration_ms(&text).ok());
+        let every = match every_ms {
+            Some(every_ms) => Duration::from_millis(every_ms),
+            None if client.is_some() => HUB_INTERVAL,
+            None => DAILY_INTERVAL,
+        };
+
         Self {
-            every: every.map_or(
-                if client.is_some() {
-                    HUB_INTERVAL
-                } else {
-                    DAILY_INTERVAL
-                },
-                Duration::from_millis,
-            ),
+            every,
             client,
             mail_to,
             consent: config

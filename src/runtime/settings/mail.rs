@@ -54,7 +54,7 @@ pub enum Security {
 
 /// Fails if the relay at `server` would get the user's password without TLS.
 pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
-    match place(server) {
+    match parse_relay_url(server) {
         Some((_, _, Security::None)) if !user.is_empty() => Err(
             "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`",
         ),
@@ -63,19 +63,18 @@ pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
 }
 
 /// Parses a relay's URL into host, port and security.
-pub fn place(server: &str) -> Option<(String, u16, Security)> {
+pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
     let (security, default_port, rest) = match server.trim_end_matches('/').split_once("://")? {
         ("smtps", rest) => (Security::Tls, 465, rest),
         ("smtp", rest) => (Security::StartTls, 587, rest),
         ("smtp+plain", rest) => (Security::None, 25, rest),
         _ => return None,
     };
-    let (host, port) = match rest
-        .rsplit_once(':')
-        .filter(|(_, port)| !port.ends_with(']'))
-    {
-        Some((host, port)) => (host, port.parse().ok()?),
-        None => (rest, default_port),
+
+    // A colon inside the brackets of an IPv6 address does not start a port.
+    let (host, port) = match rest.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
+        _ => (rest, default_port),
     };
 
     let is_host = !host.is_empty() && !host.contains([' ', '/', '?']);
@@ -90,9 +89,10 @@ fn mailbox(text: &str) -> Result<Mailbox, String> {
         .map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
 }
 
+/// Validates the value of a setting that holds a relay or mail addresses. Other keys always pass.
 pub fn check(key: &str, value: &str) -> Result<(), String> {
     match key {
-        MAIL_SERVER => place(value)
+        MAIL_SERVER => parse_relay_url(value)
             .map(drop)
             .ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
         "mail_from" => mailbox(value).map(drop),
@@ -102,11 +102,11 @@ pub fn check(key: &str, value: &str) -> Result<(), String> {
         "mail_to" | "support_mail" => value
             .split(',')
             .map(str::trim)
-            .filter(|it| !it.is_empty())
-            .try_for_each(|it| mailbox(it).map(drop)),
+            .filter(|item| !item.is_empty())
+            .try_for_each(|item| mailbox(item).map(drop)),
         "mail_alarms" => value
             .split(',')
-            .filter_map(|it| it.split_once('='))
+            .filter_map(|item| item.split_once('='))
             .try_for_each(|(_, to)| mailbox(to.trim()).map(drop)),
         _ => Ok(()),
     }
@@ -116,19 +116,25 @@ impl MailOptions {
     pub fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
         // The owner's password goes only to the owner's relay: an admin must not get it by naming
         // another one.
-        let file = config
-            .named("mail_password_file")
-            .filter(|_| !config.is_of_cluster(MAIL_SERVER));
-        // Nor by naming an authority that lets another server pass for that relay.
+        let file = if config.is_of_cluster(MAIL_SERVER) {
+            None
+        } else {
+            config.named("mail_password_file")
+        };
+        // An admin must not get it either by naming an authority that lets another server
+        // impersonate that relay.
         let ignores_authorities = file.is_some() && config.is_of_cluster("mail_ca");
-        let password = file
-            .map(|file| Password::File(file.into()))
-            .or_else(|| shared_password.cloned().map(Password::OfCluster));
+        let password = match file {
+            Some(file) => Some(Password::File(file.into())),
+            None => shared_password.cloned().map(Password::OfCluster),
+        };
+
         // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
         let full_name = config
             .names()
             .into_iter()
             .find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
+
         Some(Self {
             server: config.named(MAIL_SERVER)?,
             user: config.named("mail_user").unwrap_or_default(),
@@ -138,7 +144,11 @@ impl MailOptions {
                 .unwrap_or_else(|| format!("ringfort@{name}")),
             to: config.list("mail_to"),
             of_alarms: config.list("mail_alarms"),
-            authorities: config.named("mail_ca").filter(|_| !ignores_authorities),
+            authorities: if ignores_authorities {
+                None
+            } else {
+                config.named("mail_ca")
+            },
             ignores_authorities,
             is_weekly: config
                 .named("mail_weekly")
@@ -186,14 +196,14 @@ impl MailOptions {
             .of_alarms
             .iter()
             .filter_map(|item| item.split_once('='));
-        let fitting =
+        let matching =
             all.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
-        BTreeSet::from_iter(fitting.map(|(_, to)| to.trim().to_owned()))
+        BTreeSet::from_iter(matching.map(|(_, to)| to.trim().to_owned()))
             .into_iter()
             .collect()
     }
 
-    /// Blocks.
+    /// The relay's password, if there is one. It blocks, because it may read a file.
     pub fn password(&self) -> Result<Option<String>, String> {
         Ok(match &self.password {
             None => None,
@@ -217,6 +227,7 @@ impl MailOptions {
             "<{:032x}@ringfort>",
             rng::u128().map_err(|error| error.to_string())?
         );
+
         let mut message = Message::builder()
             .from(mailbox(&self.from)?)
             .subject(one_line(subject))
@@ -224,6 +235,7 @@ impl MailOptions {
         for to in &self.to {
             message = message.to(mailbox(to)?);
         }
+
         message
             .multipart(parts)
             .map(|message| message.formatted())
@@ -245,7 +257,7 @@ pub fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{MailOptions, Security, place};
+    use super::{MailOptions, Security, parse_relay_url};
     use ringfort_config::Config;
     use ringfort_proto::control::secret::Secret;
 
@@ -328,21 +340,24 @@ mod tests {
     #[test]
     fn a_relay_has_a_host_and_a_port() {
         assert_eq!(
-            place("smtp://a.example/"),
+            parse_relay_url("smtp://a.example/"),
             Some(("a.example".to_owned(), 587, Security::StartTls))
         );
         assert_eq!(
-            place("smtps://[::1]"),
+            parse_relay_url("smtps://[::1]"),
             Some(("::1".to_owned(), 465, Security::Tls))
         );
         assert_eq!(
-            place("smtp://[::1]:25"),
+            parse_relay_url("smtp://[::1]:25"),
             Some(("::1".to_owned(), 25, Security::StartTls))
         );
         assert_eq!(
-            place("smtp+plain://relay"),
+            parse_relay_url("smtp+plain://relay"),
             Some(("relay".to_owned(), 25, Security::None))
         );
-        assert_eq!((place("smtp://a:b"), place("smtp://:25")), (None, None));
+        assert_eq!(
+            (parse_relay_url("smtp://a:b"), parse_relay_url("smtp://:25")),
+            (None, None)
+        );
     }
 }

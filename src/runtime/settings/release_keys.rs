@@ -27,14 +27,14 @@ fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
         })
 }
 
-fn read(word: &str) -> Result<VerifyingKey, String> {
-    match word.strip_prefix(INLINE) {
+fn read(entry: &str) -> Result<VerifyingKey, String> {
+    match entry.strip_prefix(INLINE) {
         Some(hex) => codec::from_hex(hex).ok_or_else(|| format!("`{INLINE}` needs 64 hex digits")),
-        None => read_file(Path::new(word)),
+        None => read_file(Path::new(entry)),
     }
 }
 
-/// Blocks.
+/// Reads a public key from a file. Blocks.
 pub fn read_file(path: &Path) -> Result<VerifyingKey, String> {
     let key = std::fs::read(path)
         .map_err(|error| error.to_string())
@@ -42,13 +42,13 @@ pub fn read_file(path: &Path) -> Result<VerifyingKey, String> {
     key.map_err(|why| format!("{}: {why}", path.display()))
 }
 
-/// Blocks.
+/// The built-in and the configured keys. A key that cannot be read is skipped. Blocks.
 pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
     let built_in = BuiltIn::iter()
         .filter(|name| name.ends_with(".pub"))
         .filter_map(|name| BuiltIn::get(&name));
-    let configured = configured.iter().map(|word| {
-        read(word).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read"))
+    let configured = configured.iter().map(|entry| {
+        read(entry).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read"))
     });
     built_in
         .map(|file| parse(&file.data))
@@ -59,11 +59,11 @@ pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
 
 /// Replaces each file name in a list with the key in that file. Blocks.
 pub fn inline(list: &str) -> Result<String, String> {
-    let words = list
+    let entries = list
         .split(',')
         .map(str::trim)
-        .filter(|word| !word.is_empty());
-    let keys = words.map(|word| read(word).map(|key| format!("{INLINE}{}", codec::hex(&key))));
+        .filter(|entry| !entry.is_empty());
+    let keys = entries.map(|entry| read(entry).map(|key| format!("{INLINE}{}", codec::hex(&key))));
     Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 

@@ -7,9 +7,9 @@ use ringfort_proto::control::settings::{S3_SECRET, S3_URL, Settings};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S3Folder {
-    /// Of the bucket, without a final `/`.
+    /// The URL of the bucket, without a final `/`.
     pub url: String,
-    /// Empty, or with a final `/`.
+    /// The folder in the bucket. It is empty, or ends with `/`.
     pub prefix: String,
     pub region: String,
     pub access_key: Option<String>,
@@ -47,8 +47,8 @@ impl S3Folder {
         self.access_key.is_some() && self.secret.is_some()
     }
 
-    /// Equal on machines that have the same settings. It depends on the secret, so only peers may
-    /// see it.
+    /// A hash that is equal on machines with the same settings. It depends on the secret, so only
+    /// peers may see it.
     pub fn fingerprint(&self) -> u64 {
         let access_key = self.access_key.as_deref().unwrap_or_default();
         let secret = self.secret.as_ref().map_or("", Secret::reveal);

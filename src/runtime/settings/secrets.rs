@@ -5,13 +5,16 @@ use ringfort_base::redact;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET, S3_URL};
 
+/// The settings whose URL may contain a secret.
 const ADDRESSES: [&str; 3] = ["update_url", "support_url", "hub_url"];
-pub(super) const WAYS: [&str; 2] = ["update_proxy", "update_ca"];
+/// The settings that decide through which proxy, and with which authority, those URLs are reached.
+pub(super) const ROUTE_SETTINGS: [&str; 2] = ["update_proxy", "update_ca"];
 
 /// Whether whoever controls this setting could read a password or a signature in the address.
-pub(super) fn reveals(way: &str, address: &str) -> bool {
+pub(super) fn reveals(route: &str, address: &str) -> bool {
     // A proxy sees nothing inside TLS, unless it also has an authority.
-    redact::addresses(address) != address && (way == "update_ca") == address.starts_with("https://")
+    redact::addresses(address) != address
+        && (route == "update_ca") == address.starts_with("https://")
 }
 
 fn is_new(settings: &Settings, changes: &Changes, key: &str) -> bool {
@@ -26,19 +29,21 @@ pub(super) fn revealed(
     settings: &Settings,
     changes: &Changes,
 ) -> Option<(&'static str, &'static str)> {
-    WAYS.into_iter()
-        .filter(|way| is_new(settings, changes, way))
-        .find_map(|way| {
-            let mut kept = ADDRESSES
-                .into_iter()
-                .filter(|key| !changes.contains_key(*key));
-            kept.find(|key| {
-                settings
-                    .get(*key)
-                    .is_some_and(|address| reveals(way, address.reveal()))
-            })
-            .map(|key| (way, key))
-        })
+    for route in ROUTE_SETTINGS {
+        if !is_new(settings, changes, route) {
+            continue;
+        }
+
+        for key in ADDRESSES {
+            if !changes.contains_key(key)
+                && let Some(address) = settings.get(key)
+                && reveals(route, address.reveal())
+            {
+                return Some((route, key));
+            }
+        }
+    }
+    None
 }
 
 /// The passwords that these changes must also remove.
@@ -47,12 +52,15 @@ pub fn dropped_passwords(
     changes: &Changes,
     is_owner: bool,
 ) -> Vec<&'static str> {
-    let mut dropped =
-        Vec::from_iter(drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD));
+    let mut dropped = Vec::new();
+    if drops_mail_password(settings, changes, is_owner) {
+        dropped.push(MAIL_PASSWORD);
+    }
+
     for (address, secret) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
-        let moves =
+        let changes_server =
             is_new(settings, changes, address) && (!is_owner || settings.contains_key(address));
-        if moves && settings.contains_key(secret) && !changes.contains_key(secret) {
+        if changes_server && settings.contains_key(secret) && !changes.contains_key(secret) {
             dropped.push(secret);
         }
     }
@@ -62,10 +70,10 @@ pub fn dropped_passwords(
 /// Whether these changes must also remove the mail password. The relay that it was set for may be
 /// in a machine's file.
 fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
-    let moves = !is_owner
+    let changes_server = !is_owner
         && [MAIL_SERVER, "mail_ca"]
             .into_iter()
             .any(|key| is_new(settings, changes, key));
     let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
-    moves && is_kept || settings::drops_password(settings, changes)
+    (changes_server && is_kept) || settings::drops_password(settings, changes)
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Configuration, secrets};
 use crate::caller::Caller;
-use crate::cluster::questions::{ASK_WITHIN, Unanswered};
+use crate::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 use crate::error::NodeError;
 use crate::settings::{mail, release_keys};
 use crate::worker;
@@ -26,14 +26,14 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 pub struct SettingView {
     pub key: String,
     pub group: String,
-    /// Without secrets; null if it is not set, or is a password.
+    /// The value without any secrets in it. Null if it is not set, or is a password.
     pub value: Option<String>,
     pub is_set: bool,
     pub is_secret: bool,
     pub is_for_owner: bool,
     pub default: String,
     pub help: String,
-    /// The machines whose own configuration wins.
+    /// The machines whose own configuration overrides this setting.
     pub locked: Vec<Lock>,
 }
 
@@ -71,9 +71,9 @@ fn unknown(key: &str) -> NodeError {
     Reason::NotFound.because(shared::why_not_shared(key)).into()
 }
 
-/// The settings that a backup may hold: no password, and no address with a secret in it. Nor the
-/// hub, because a copy must not pass for the site, nor the update window, because it does not know
-/// which versions were rolled back.
+/// The settings that a backup may hold. It excludes passwords and addresses with a secret in them.
+/// It also excludes the hub, because a copy must not impersonate the site, and the update window,
+/// because a copy does not know which versions were rolled back.
 pub fn for_backup(state: &State) -> BTreeMap<String, String> {
     let all = state
         .sections
@@ -90,9 +90,9 @@ pub fn for_backup(state: &State) -> BTreeMap<String, String> {
 impl Configuration {
     /// All settings, and where a machine overrides one.
     pub async fn view(&self) -> SettingsView {
-        let (answers, unanswered) = self
+        let (responses, unanswered) = self
             .cluster
-            .ask_all(Question::Locks, ASK_WITHIN, async { self.locks() })
+            .ask_all(Question::Locks, DIAGNOSIS_TIMEOUT, async { self.locks() })
             .await;
         let state = self.control.state();
         let view = |(key, group): (&'static str, shared::Group)| {
@@ -107,7 +107,7 @@ impl Configuration {
                 is_for_owner: group == GUARDS,
                 default: default.to_owned(),
                 help: help.to_owned(),
-                locked: answers
+                locked: responses
                     .iter()
                     .filter_map(|locks| locks.get(key).cloned())
                     .collect(),
@@ -128,6 +128,7 @@ impl Configuration {
             .ok_or_else(|| unknown(key))
     }
 
+    /// The settings of the cluster that this machine's own configuration overrides.
     pub fn locks(&self) -> BTreeMap<String, Lock> {
         let machine = self.machine.lock();
         let own = machine
@@ -143,16 +144,12 @@ impl Configuration {
             let machine = self.cluster.who.name.clone();
             let value = shared::short(row.value);
             let source = row.source.to_string();
-            shared::group(key).map(|_| {
-                (
-                    key.to_owned(),
-                    Lock {
-                        machine,
-                        value,
-                        source,
-                    },
-                )
-            })
+            let lock = Lock {
+                machine,
+                value,
+                source,
+            };
+            shared::group(key).map(|_| (key.to_owned(), lock))
         });
         locks.collect()
     }
@@ -168,11 +165,13 @@ impl Configuration {
         for (key, value) in values {
             changes.insert((*key).to_owned(), self.checked(caller, key, value).await?);
         }
+
         // The audit names the old values, so this copy must be current.
         self.control.group.catch_up().await?;
         let old = self.control.state().sections.settings.clone();
         let is_owner = caller.may(Need::Owner);
-        if let Some((way, address)) = secrets::revealed(&old, &changes).filter(|_| !is_owner) {
+
+        if !is_owner && let Some((way, address)) = secrets::revealed(&old, &changes) {
             return Err(Reason::Conflict
                 .because(format!(
                     "{way}: it could reveal the secret in `{address}`; unset `{address}`, set `{way}`, and \
@@ -180,9 +179,11 @@ impl Configuration {
                 ))
                 .into());
         }
+
         let dropped = secrets::dropped_passwords(&old, &changes, is_owner);
         let dropped_password = !dropped.is_empty();
         changes.extend(dropped.into_iter().map(|key| (key.to_owned(), None)));
+
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
             let new = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
@@ -193,21 +194,21 @@ impl Configuration {
         let differing = changes
             .iter()
             .filter(|(key, new)| old.get(*key) != new.as_ref());
-        let words: Vec<_> = differing
+        let descriptions: Vec<_> = differing
             .map(|(key, new)| {
                 shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref()))
             })
             .collect();
-        if !words.is_empty() {
+        if !descriptions.is_empty() {
             let level = changes
                 .iter()
                 .map(|(key, new)| shared::level(key, &text(new.as_ref())))
                 .max()
                 .unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
-            let what = format!("changes the settings: {}", words.join("; "));
+            let audit_text = format!("changes the settings: {}", descriptions.join("; "));
             self.control
-                .submit_with_text(caller, what, Command::Set(changes))
+                .submit_with_text(caller, audit_text, Command::Set(changes))
                 .await?;
             self.change_machine(|_| {});
         }
@@ -230,6 +231,7 @@ impl Configuration {
                  the machines, run `sudo ringfort config set {key} VALUE`"
             )));
         }
+
         // Whitespace may be part of a password. In other values, remove what editors add.
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
@@ -242,10 +244,12 @@ impl Configuration {
         if value.is_empty() {
             return Ok(None);
         }
+
         let checked = self.machine.lock().in_force.check_shared(key, &value);
         checked
             .and_then(|()| mail::check(key, &value))
             .map_err(|why| invalid(key, why))?;
+
         let read = move || match key {
             // The other machines do not have the owner's files.
             "update_keys" => release_keys::inline(&value).map_err(|why| invalid(key, why)),
@@ -268,6 +272,7 @@ impl Configuration {
         let state = self.control.state();
         let mut values = Vec::new();
         let mut kept = Vec::new();
+
         let reveals = |key: &String, value: &String| {
             let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
             !caller.may(Need::Owner)
@@ -280,7 +285,7 @@ impl Configuration {
         for (key, value) in saved {
             let is_fixed = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
-                Some(here) if here.reveal() == value => {}
+                Some(current) if current.reveal() == value => {}
                 // An admin can write any file, so a backup must not be a way around the owner.
                 None if !is_fixed
                     && !reveals(key, value)
@@ -291,6 +296,7 @@ impl Configuration {
                 Some(_) | None => kept.push(format!("setting {key}")),
             }
         }
+
         if !values.is_empty() {
             self.set(caller, &values).await?;
         }

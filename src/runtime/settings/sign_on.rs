@@ -30,7 +30,7 @@ impl SignOnOptions {
             request_scopes: config
                 .list("oidc_request_scopes")
                 .iter()
-                .flat_map(|it| it.split_whitespace())
+                .flat_map(|item| item.split_whitespace())
                 .map(str::to_owned)
                 .collect(),
             audiences: config.list("oidc_audiences"),

@@ -44,23 +44,24 @@ impl Support {
     }
 }
 
-/// Blocks.
-pub(crate) fn keep_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> {
+/// Updates the copy of the key in [`KEY_FILE`], or removes it if `key` is `None`. Blocks.
+pub(crate) fn save_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> {
     let path = data.join(KEY_FILE);
     if fs::read_to_string(&path).ok().as_deref() == key {
         return Ok(());
     }
-    let kept: io::Result<()> = key.map_or_else(
-        || fs::remove_file(&path),
-        |key| data_dir::write_whole(&path, key.as_bytes()),
-    );
-    kept.map_err(|source| NodeError::Io {
+
+    let result: io::Result<()> = match key {
+        Some(key) => data_dir::write_whole(&path, key.as_bytes()),
+        None => fs::remove_file(&path),
+    };
+    result.map_err(|source| NodeError::Io {
         doing: "noting the vendor's key",
         source,
     })
 }
 
-/// Blocks.
+/// Reads the copy of `support_key` that is saved for the rescue console. Blocks.
 pub fn kept_key(data: &Path) -> Option<AgeKey> {
     fs::read_to_string(data.join(KEY_FILE)).ok()?.parse().ok()
 }

@@ -55,14 +55,11 @@ impl WebSettings {
                 .join("/")
                 .to_ascii_lowercase()
         };
-        let Some((pages, console)) = self
-            .url
-            .as_ref()
-            .map(origin)
-            .zip(self.console_url.as_ref().map(origin))
-        else {
+        let (Some(pages), Some(console)) = (&self.url, &self.console_url) else {
             return Ok(());
         };
+        let pages = origin(pages);
+        let console = origin(console);
 
         if pages == console {
             Err(
@@ -80,8 +77,8 @@ impl WebSettings {
 
 /// Removes the port from the end of a host or an origin.
 pub fn without_port(host: &str) -> &str {
-    let split = host
-        .rsplit_once(':')
-        .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
-    split.map_or(host, |(name, _)| name)
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    }
 }

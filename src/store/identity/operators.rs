@@ -18,7 +18,7 @@ use ringfort_proto::access::scope::Scope;
 
 /// An argon2id hash has about a hundred bytes.
 const PASSWORD_HASH_BYTES_MAX: usize = 256;
-/// Enough for the most operators with the longest entries.
+/// The limit fits the maximum number of operators with the longest entries.
 const OPERATORS_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE: &str = "operators";
@@ -69,6 +69,7 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     {
         return Ok(None);
     }
+
     let bytes = file::read(&path, OPERATORS_BYTES_MAX, Privacy::Secret)?;
     let damaged = |reason: String| IdentityError::Damaged {
         path: path.clone(),
@@ -76,12 +77,14 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     };
     let file: OperatorsFile =
         serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+
     if file.version != VERSION {
         return Err(damaged(format!(
             "version {} is not known to this release",
             file.version
         )));
     }
+
     let fits = |(name, operator): (&String, &Operator)| {
         (1..=NAME_BYTES_MAX).contains(&name.len())
             && operator.password_hash.len() <= PASSWORD_HASH_BYTES_MAX

@@ -30,19 +30,21 @@ pub struct PeerFiles {
 
 /// Reads this node's credentials. A certificate that does not name this node is reissued for the
 /// same key.
-pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
+pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityError> {
     check(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
+
     let names = |text: &str| {
         let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
         certificate::read(&der).and_then(|facts| certificate::peer(&facts))
     };
-    if names(&certificate) != Some((who.cluster, who.node)) {
-        certificate = reissue(dir, who, &identity::authority(dir)?)?;
+    if names(&certificate) != Some((node_identity.cluster, node_identity.node)) {
+        certificate = reissue(dir, node_identity, &identity::authority(dir)?)?;
         identity::write_text(path, &certificate)?;
     }
+
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::other(dir)?.unwrap_or_default();
     Ok(PeerFiles {
@@ -52,9 +54,9 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     })
 }
 
-/// Fails if a file is missing or damaged without which the node cannot start. Changes nothing.
+/// Fails if a file that the node needs to start is missing or damaged. Changes nothing.
 pub fn check(dir: &Path) -> Result<(), IdentityError> {
-    // A start restricts permissions that are too wide.
+    // Permissions are not checked here, because a start restricts those that are too wide.
     let text = |name| identity::read_text(&dir.join(name), Privacy::Public);
     let damaged = |name, reason: &str| IdentityError::Damaged {
         path: dir.join(name),
@@ -75,6 +77,7 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
     let issuer = identity::authority(dir)?;
     let key = super::new_key()?;
     let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
+
     let mut admitter = CertificateParams::default();
     admitter
         .distinguished_name
@@ -83,6 +86,7 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
         .signed_by(&key, &Issuer::new(admitter, own_key(dir)?))?
         .pem();
     certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
+
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
     Ok(PeerFiles {
         authority,
@@ -91,37 +95,35 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
     })
 }
 
-/// This node's certificate from that authority, with its vouchers.
+/// Issues this node's certificate from `issuer`, followed by its vouchers.
 pub(super) fn reissue(
     dir: &Path,
-    who: &Identity,
+    node_identity: &Identity,
     issuer: &Issuer<'_, KeyPair>,
 ) -> Result<String, IdentityError> {
-    Ok(params(who.cluster, who.node)?
+    let certificate = params(node_identity.cluster, node_identity.node)?
         .signed_by(&own_key(dir)?, issuer)?
-        .pem()
-        + &vouchers(dir, VOUCHERS_MAX)?)
+        .pem();
+    Ok(certificate + &vouchers(dir, VOUCHERS_MAX)?)
 }
 
 fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {
-    Ok(KeyPair::from_pem(&identity::read_text(
-        &dir.join(KEY_FILE),
-        Privacy::Secret,
-    )?)?)
+    let pem = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
+    Ok(KeyPair::from_pem(&pem)?)
 }
 
-/// As it is pinned.
+/// Returns this node's public key in the form in which it is pinned.
 pub fn public_key(dir: &Path) -> Result<Vec<u8>, IdentityError> {
     Ok(own_key(dir)?.public_key_raw().to_vec())
 }
 
-/// They follow this node's certificate in its file.
-fn vouchers(dir: &Path, most: usize) -> Result<String, IdentityError> {
+/// Returns at most `limit` vouchers, which follow this node's certificate in its file.
+fn vouchers(dir: &Path, limit: usize) -> Result<String, IdentityError> {
     let text = identity::read_text(&dir.join(CERTIFICATE_FILE), Privacy::Secret)?;
     Ok(text
         .split_inclusive("-----END CERTIFICATE-----\n")
         .skip(1)
-        .take(most)
+        .take(limit)
         .collect())
 }
 

@@ -15,15 +15,16 @@ pub fn reason(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }
 
-/// Deletes the authority's key and marks the node. The key goes first, because that also works on a
-/// full disk. Safe to retry.
+/// Deletes the authority's key and marks the node. The key is deleted first, because that also
+/// works on a full disk. The call is safe to retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
-    [
+    for file in [
         AUTHORITY_KEY_FILE,
         replacement::NEW_FILE,
         replacement::STAGED_KEY_FILE,
-    ]
-    .into_iter()
-    .try_for_each(|file| replacement::remove(dir, file))?;
+    ] {
+        replacement::remove(dir, file)?;
+    }
+
     data_dir::write_whole(&dir.join(FILE), reason.as_bytes())
 }

@@ -29,7 +29,7 @@ use ringfort_proto::control::trust::Step;
 
 pub(super) const NEW_FILE: &str = "ca-new.key";
 pub(super) const OLD_FILE: &str = "ca-old.pem";
-/// The SHA-256 of each earlier authority, one in a line.
+/// This file lists the SHA-256 of each earlier authority, one per line.
 const FORMER_FILE: &str = "ca-former";
 pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
 const STAGED: [(&str, &str); 3] = [
@@ -38,27 +38,24 @@ const STAGED: [(&str, &str); 3] = [
     ("node.pem.next", peer::CERTIFICATE_FILE),
 ];
 
-/// Nothing is issued in the middle of a switch.
+/// This lock keeps certificates from being issued in the middle of a switch.
 static SWITCHING: Mutex<()> = Mutex::new(());
 
 /// SHA-256 of the first certificate in a PEM text.
 pub fn sha256(pem: &str) -> Option<[u8; 32]> {
-    Some(checksum::sha256(&[&CertificateDer::from_pem_slice(
-        pem.as_bytes(),
-    )
-    .ok()?]))
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    Some(checksum::sha256(&[&der]))
 }
 
-fn key_and_certificate(both: &str) -> (&str, &str) {
-    both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap_or(both.len()))
+fn key_and_certificate(pem: &str) -> (&str, &str) {
+    pem.split_at(pem.find("-----BEGIN CERTIFICATE").unwrap_or(pem.len()))
 }
 
 pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
     let path = dir.join(file);
     match path.try_exists() {
-        Ok(exists) => exists
-            .then(|| identity::read_text(&path, Privacy::Public))
-            .transpose(),
+        Ok(true) => identity::read_text(&path, Privacy::Public).map(Some),
+        Ok(false) => Ok(None),
         Err(source) => Err(IdentityError::Io { path, source }),
     }
 }
@@ -70,7 +67,7 @@ pub(super) fn remove(dir: &Path, file: &str) -> io::Result<()> {
     }
 }
 
-fn forget(dir: &Path, file: &str) -> Result<(), IdentityError> {
+fn remove_durably(dir: &Path, file: &str) -> Result<(), IdentityError> {
     remove(dir, file).map_err(|source| IdentityError::Io {
         path: dir.join(file),
         source,
@@ -79,12 +76,13 @@ fn forget(dir: &Path, file: &str) -> Result<(), IdentityError> {
 
 /// The certificate that this node trusts besides `ca.pem`.
 pub fn other(dir: &Path) -> Result<Option<String>, IdentityError> {
-    Ok(read(dir, OLD_FILE)?
-        .or(read(dir, NEW_FILE)?.map(|both| key_and_certificate(&both).1.to_owned())))
+    let old = read(dir, OLD_FILE)?;
+    let new = read(dir, NEW_FILE)?.map(|pem| key_and_certificate(&pem).1.to_owned());
+    Ok(old.or(new))
 }
 
-/// Whether this is, or was, the authority of this node's cluster. A container keeps starting with
-/// its first join token.
+/// Whether this is, or was, the authority of this node's cluster. Former ones count, because a
+/// container keeps starting with its first join token.
 pub fn is_or_was(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
     let was = read(dir, FORMER_FILE)?.is_some_and(|all| all.contains(&codec::hex(&authority)));
     Ok(was || sha256(&server::authority(dir)?) == Some(authority))
@@ -94,9 +92,10 @@ pub fn is_or_was(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError>
 /// SHA-256.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
     let _settled = settled(dir)?;
-    if let Some(left) = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) {
+    if let Some(left) = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) {
         return Ok(left);
     }
+
     let key = super::new_key()?;
     // Some clients choose among their authorities by name alone.
     let name = format!(
@@ -104,22 +103,23 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
         codec::hex(&checksum::sha256(&[key.public_key_raw()]))
     );
     let certificate = identity::authority_params(name)?.self_signed(&key)?;
+
     write_new(dir, &(key.serialize_pem() + &certificate.pem()))?;
     Ok(checksum::sha256(&[certificate.der()]))
 }
 
-/// Stores what [`find`] gave on another node.
-pub fn receive(dir: &Path, both: &str) -> Result<(), IdentityError> {
+/// Stores the key and certificate that [`find`] returned on another node.
+pub fn receive(dir: &Path, pem: &str) -> Result<(), IdentityError> {
     let _settled = settled(dir)?;
-    KeyPair::from_pem(key_and_certificate(both).0)?;
-    write_new(dir, both)
+    KeyPair::from_pem(key_and_certificate(pem).0)?;
+    write_new(dir, pem)
 }
 
-fn write_new(dir: &Path, both: &str) -> Result<(), IdentityError> {
+fn write_new(dir: &Path, pem: &str) -> Result<(), IdentityError> {
     // A directory from a snapshot may have missed the last finish, and the two files together would
     // mean a switch.
-    forget(dir, OLD_FILE)?;
-    write_text(dir.join(NEW_FILE), both)
+    remove_durably(dir, OLD_FILE)?;
+    write_text(dir.join(NEW_FILE), pem)
 }
 
 /// The key and the certificate of this authority, if this node has them.
@@ -131,47 +131,52 @@ pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>,
     Ok(read(dir, NEW_FILE)?
         .into_iter()
         .chain(current)
-        .find(|both| sha256(both) == Some(authority))
+        .find(|pem| sha256(pem) == Some(authority))
         .map(Redacted::new))
 }
 
-/// Does a step. Returns false, and changes nothing, if this node must first [`receive`] the
-/// authority.
+/// Performs one step of the replacement. Returns false, and changes nothing, if this node must
+/// first [`receive`] the authority.
 pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, IdentityError> {
     let _settled = settled(dir)?;
     let current = server::authority(dir)?;
     let is_current = sha256(&current) == Some(authority);
-    let is_prepared = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) == Some(authority);
+    let is_prepared = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) == Some(authority);
+
     match step {
-        Step::Cancel if is_prepared => forget(dir, NEW_FILE)?,
+        Step::Cancel if is_prepared => remove_durably(dir, NEW_FILE)?,
         Step::Cancel => {}
         _ if !is_current && !is_prepared => return Ok(false),
         Step::Switch | Step::Finish if !is_current => {
-            decide_switch(dir, &current).and_then(|()| complete(dir))?
+            commit_switch(dir, &current)?;
+            complete(dir)?;
         }
         Step::Prepare | Step::Switch | Step::Finish => {}
     }
+
     if step == Step::Finish {
-        forget(dir, OLD_FILE)?;
+        remove_durably(dir, OLD_FILE)?;
     }
     Ok(true)
 }
 
-/// Completes a switch that a crash or an error has interrupted. No other begins while the result
-/// lives.
+/// Completes a switch that a crash or an error has interrupted. No other switch begins while the
+/// returned guard is held.
 pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
-    let alone = SWITCHING.lock();
-    complete(dir).map(|()| alone)
+    let guard = SWITCHING.lock();
+    complete(dir)?;
+    Ok(guard)
 }
 
-fn decide_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
+/// Stages the new files, and then commits the switch by writing `ca-old.pem`.
+fn commit_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
     let former = read(dir, FORMER_FILE)?.unwrap_or_default();
-    if let Some(line) = sha256(old)
-        .map(|old| codec::hex(&old) + "\n")
-        .filter(|line| !former.contains(line))
+    if let Some(line) = sha256(old).map(|old| codec::hex(&old) + "\n")
+        && !former.contains(&line)
     {
         write_text(dir.join(FORMER_FILE), &(former + &line))?;
     }
+
     let new = identity::read_text(&dir.join(NEW_FILE), Privacy::Secret)?;
     let (key, certificate) = key_and_certificate(&new);
     let missing = || IdentityError::Io {
@@ -183,17 +188,19 @@ fn decide_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
         &identity::read(dir)?.ok_or_else(missing)?,
         &identity::issuer(key, certificate)?,
     )?;
-    STAGED
-        .into_iter()
-        .zip([key, certificate, &own])
-        .try_for_each(|((staged, _), text)| write_text(dir.join(staged), text))?;
+
+    for ((staged, _), text) in STAGED.into_iter().zip([key, certificate, &own]) {
+        write_text(dir.join(staged), text)?;
+    }
     write_text(dir.join(OLD_FILE), old)
 }
 
+/// Renames the staged files into place, if a switch was committed.
 fn complete(dir: &Path) -> Result<(), IdentityError> {
     if read(dir, OLD_FILE)?.is_none() || read(dir, NEW_FILE)?.is_none() {
         return Ok(());
     }
+
     let rename = |(staged, file)| match fs::rename(dir.join(staged), dir.join(file)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         renamed => renamed,
@@ -206,7 +213,8 @@ fn complete(dir: &Path) -> Result<(), IdentityError> {
         path: dir.to_owned(),
         source,
     })?;
-    forget(dir, NEW_FILE)
+
+    remove_durably(dir, NEW_FILE)
 }
 
 #[cfg(test)]
@@ -229,7 +237,7 @@ mod tests {
             let pin = peer::public_key(dir).unwrap();
             assert!(!take_step(dir, [1; 32], Step::Switch).unwrap());
             let new = create(dir, who.cluster).unwrap();
-            let both = find(dir, new).unwrap().unwrap();
+            let pem = find(dir, new).unwrap().unwrap();
 
             let obstacle = dir.join(format!("{stops_at}.new"));
             fs::create_dir(&obstacle).unwrap();
@@ -240,14 +248,14 @@ mod tests {
                     .ends_with(old.as_bytes())
             );
             fs::remove_dir(obstacle).unwrap();
-            decide_switch(dir, &old).unwrap();
+            commit_switch(dir, &old).unwrap();
             STAGED
                 .iter()
                 .take(renamed)
                 .for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
             drop(settled(dir).unwrap());
 
-            assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(both));
+            assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(pem));
             let files = peer::read(dir, &who).unwrap();
             let [own, authority] = [&files.certificate, &files.authority]
                 .map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());

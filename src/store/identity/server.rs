@@ -45,7 +45,7 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 /// The addresses that a certificate repeats as DNS names, because Mbed TLS 2 looks for an address
 /// only there. An IPv6 address is not repeated: a DNS name with colons is malformed, and a strict
 /// client may reject the whole certificate.
-fn repeated(names: &[String]) -> impl Iterator<Item = &String> {
+fn ipv4_names(names: &[String]) -> impl Iterator<Item = &String> {
     names.iter().filter(|name| name.parse::<Ipv4Addr>().is_ok())
 }
 
@@ -54,31 +54,33 @@ pub fn is_for(der: &[u8], names: &[String]) -> bool {
     let mut found = certificate::read(der)
         .map(|facts| facts.names)
         .unwrap_or_default();
-    let mut wanted: Vec<String> = names.iter().chain(repeated(names)).cloned().collect();
+    let mut expected: Vec<String> = names.iter().chain(ipv4_names(names)).cloned().collect();
     found.sort_unstable();
-    wanted.sort_unstable();
-    found == wanted
+    expected.sort_unstable();
+    found == expected
 }
 
 /// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`]
 /// would. After an error the previous one remains.
 pub fn issue(
     dir: &Path,
-    who: &Identity,
+    node_identity: &Identity,
     names: &[String],
     now_ms: u64,
 ) -> Result<Vec<u8>, IdentityError> {
     let _settled = identity::replacement::settled(dir)?;
     let issuer = identity::authority(dir)?;
+
     let mut params = CertificateParams::new(names)?;
-    for address in repeated(names) {
+    for address in ipv4_names(names) {
         params
             .subject_alt_names
             .push(SanType::DnsName(address.as_str().try_into()?));
     }
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("Ringfort node {}", who.node));
+    params.distinguished_name.push(
+        DnType::CommonName,
+        format!("Ringfort node {}", node_identity.node),
+    );
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -86,6 +88,7 @@ pub fn issue(
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(SERVER_CERTIFICATE_BACKDATE);
     params.not_after = epoch + now + SERVER_CERTIFICATE_VALID;
+
     let key = super::new_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
     let text = format!(
@@ -94,6 +97,7 @@ pub fn issue(
         certificate.pem(),
         authority(dir)?
     );
+
     let path = dir.join(SERVER_FILE);
     data_dir::write_whole(&path, text.as_bytes())
         .map_err(|source| IdentityError::Io { path, source })?;

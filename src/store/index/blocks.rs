@@ -49,9 +49,9 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
     let mut rest = Some(file);
     std::iter::from_fn(move || {
-        let here = rest.take()?;
-        let Ok(header) = Header::decode_from(&mut &*here) else {
-            rest = find_next_header(here);
+        let current = rest.take()?;
+        let Ok(header) = Header::decode_from(&mut &*current) else {
+            rest = find_next_header(current);
             return Some(Piece::Hole);
         };
         if header.block_type != BlockType::Data {
@@ -59,7 +59,7 @@ pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
         }
 
         let Some((block, after)) =
-            here.split_at_checked(Header::serialized_len() + header.data_length as usize)
+            current.split_at_checked(Header::serialized_len() + header.data_length as usize)
         else {
             return Some(Piece::Hole);
         };

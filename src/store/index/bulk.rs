@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::cache_size;
 use crate::index::view::View;
 
-/// Enough for one firmware image that many devices want.
+/// The cache is large enough for one firmware image that many devices download.
 const CACHE_BYTES: u64 = 24 << 20;
 
 pub(super) struct BulkReader {
@@ -29,7 +29,7 @@ impl BulkReader {
         }
     }
 
-    /// `None` also if a memtable may have a newer change.
+    /// Reads a key from the tables. Also returns `None` if a memtable may have a newer change.
     pub(super) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Slice>> {
         if view.get_in_memory(key).is_some() {
             return Ok(None);
@@ -53,6 +53,7 @@ impl BulkReader {
         if let Some(reopened) = self.reopened.lock().get(&table.id()) {
             return Ok(reopened.clone());
         }
+
         // With the tree's descriptors, a deleted table's file is closed although the map below
         // still has the table.
         let descriptors = view.tree.tree_config().descriptor_table.clone();
@@ -69,6 +70,7 @@ impl BulkReader {
             false,
             false,
         )?;
+
         let mut all = self.reopened.lock();
         *all = view
             .tables()

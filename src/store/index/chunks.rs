@@ -38,11 +38,11 @@ const LARGE_OBJECT_BYTES_MIN: usize = 4096;
 pub struct ChunkedIndex {
     tree: FjallIndex,
     files: ChunkFiles,
-    writer: Mutex<Writer>,
+    writer: Mutex<ChunkWriter>,
 }
 
 #[derive(Default)]
-struct Writer {
+struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects go into files.
     buckets: BTreeMap<BucketId, Backlog>,
@@ -81,9 +81,9 @@ impl ChunkedIndex {
         Ok(Self {
             tree,
             files,
-            writer: Mutex::new(Writer {
+            writer: Mutex::new(ChunkWriter {
                 buckets,
-                ..Writer::default()
+                ..ChunkWriter::default()
             }),
         })
     }
@@ -143,7 +143,7 @@ impl ChunkedIndex {
     /// object itself, or `None` for a deletion.
     fn offload_if_large(
         &self,
-        writer: &mut Writer,
+        writer: &mut ChunkWriter,
         key: &[u8],
         object: Option<&RecordBytes>,
     ) -> Option<RecordBytes> {
@@ -179,7 +179,7 @@ impl ChunkedIndex {
     }
 }
 
-impl Writer {
+impl ChunkWriter {
     fn check_not_failed(&self) -> Result<(), IndexError> {
         self.failure.clone().map_or(Ok(()), Err)
     }
@@ -237,6 +237,7 @@ impl Index for ChunkedIndex {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
         writer.replaced_bytes = 0;
+
         if !changes
             .iter()
             .any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key)))

@@ -18,16 +18,16 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::index::IndexError;
 use crate::index::chunks::files;
 use crate::index::fjall::from_lsm;
-use crate::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
+use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of};
 use crate::index::reclaim::{self, Pass};
 use ringfort_base::time;
 
 /// A pass waits this long after its cause, because more removals often follow.
 const PASS_DELAY: Duration = Duration::from_secs(1);
-/// A paced step, and a pass that freed nothing, are followed by a rest of this many times their
-/// work.
-const REST_FACTOR: u32 = 20;
-/// A pass that has worked for so long rests after each step, unless space is short.
+/// After a paced step, or a pass that freed nothing, reclaiming pauses for this multiple of the
+/// time that it took.
+const PAUSE_FACTOR: u32 = 20;
+/// A pass that has worked for this long pauses after each step, unless space is short.
 const UNPACED_WORK: Duration = Duration::from_secs(10);
 /// Work that found no room is tried again after this time.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -109,7 +109,7 @@ impl Compactor {
         self.wake();
     }
 
-    /// Tells the thread that a memtable was sealed.
+    /// Wakes the thread, for example because a memtable was sealed.
     pub(super) fn wake(&self) {
         self.shared.state.lock().is_woken = true;
         self.shared.changed.notify_one();
@@ -144,23 +144,24 @@ struct Worker {
     shared: Arc<Shared>,
     is_short: bool,
     compact_at: Option<Instant>,
-    /// When the next pass begins, if one is wanted.
+    /// When the next pass begins, if one is scheduled.
     pass_at: Option<Instant>,
     /// The pass under way, and how long it has worked.
     pass: Option<(Pass, Duration)>,
     /// The part of the garbage count that is in tables, and the part that the current pass covers.
     flushed_garbage_bytes: u64,
     covered_garbage_bytes: u64,
-    /// The next pass runs whatever that count is.
+    /// Whether the next pass runs regardless of the garbage count.
     is_pass_forced: bool,
-    rests_until: Instant,
+    paused_until: Instant,
 }
 
 fn has_removals(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.tombstone_count() > 0)
 }
 
-/// `EIO` may also come from the output. The next flush then fails, and ends the thread.
+/// Whether a merge failed because its input is damaged. `EIO` may also come from the output, in
+/// which case the next flush fails and ends the thread.
 fn is_damage(error: &lsm_tree::Error) -> bool {
     if let lsm_tree::Error::Io(error) = error {
         files::is_damage(error)
@@ -190,7 +191,7 @@ impl Worker {
             flushed_garbage_bytes: 0,
             covered_garbage_bytes: 0,
             is_pass_forced: false,
-            rests_until: now,
+            paused_until: now,
         }
     }
 
@@ -205,6 +206,7 @@ impl Worker {
             if shared.state.lock().damage.is_some() {
                 continue;
             }
+
             match self.merge() {
                 Err(error) if is_damage(&error) => {
                     let error = from_lsm(&error);
@@ -222,14 +224,14 @@ impl Worker {
     fn merge(&mut self) -> lsm_tree::Result<()> {
         if self.compact_at.is_some_and(|at| at <= time::mono()) {
             self.compact_at = match self.levels.compact()? {
-                Outcome::Done => Some(time::mono()),
-                Outcome::NothingToDo => None,
-                Outcome::NoRoom => Some(time::mono() + RETRY_AFTER),
+                CompactionOutcome::Done => Some(time::mono()),
+                CompactionOutcome::NothingToDo => None,
+                CompactionOutcome::NoRoom => Some(time::mono() + RETRY_AFTER),
             };
         } else if self.reclaim_at().is_some_and(|at| at <= time::mono()) {
             self.reclaim()?;
 
-            // A long step flushes meanwhile.
+            // Flushes continue during a long step, and may have filled level 0.
             if self.levels.is_level_0_full() {
                 self.compact_at.get_or_insert_with(time::mono);
             }
@@ -242,16 +244,21 @@ impl Worker {
         let mut state = self.shared.state.lock();
         if !state.is_woken {
             let next_merge = self.compact_at.into_iter().chain(self.reclaim_at()).min();
-            match next_merge.filter(|_| state.damage.is_none()) {
-                Some(at) => _ = self.shared.changed.wait_until(&mut state, at),
-                None => self.shared.changed.wait(&mut state),
+            match next_merge {
+                Some(at) if state.damage.is_none() => {
+                    self.shared.changed.wait_until(&mut state, at);
+                }
+                Some(_) | None => self.shared.changed.wait(&mut state),
             }
         }
+
         if state.is_short && !self.is_short {
             self.pass_at.get_or_insert(time::mono() + PASS_DELAY);
-            self.rests_until = time::mono();
+            self.paused_until = time::mono();
         }
-        (state.is_woken, self.is_short) = (false, state.is_short);
+
+        state.is_woken = false;
+        self.is_short = state.is_short;
         !state.is_closed
     }
 
@@ -266,21 +273,22 @@ impl Worker {
         if flushed.is_empty() {
             return Ok(());
         }
+
         self.compact_at = Some(now);
         if self.is_short {
             self.pass_at.get_or_insert(now + PASS_DELAY);
         }
         if self.is_short && has_removals(&flushed) {
-            self.rests_until = now;
+            self.paused_until = now;
         }
         Ok(())
     }
 
     fn reclaim_at(&self) -> Option<Instant> {
         if self.pass.is_some() {
-            Some(self.rests_until)
+            Some(self.paused_until)
         } else {
-            self.pass_at.map(|at| at.max(self.rests_until))
+            self.pass_at.map(|at| at.max(self.paused_until))
         }
     }
 
@@ -288,13 +296,14 @@ impl Worker {
     fn begin_pass(&mut self) -> Option<(Pass, Duration)> {
         self.pass_at = None;
         self.covered_garbage_bytes = self.flushed_garbage_bytes;
-        let is_wanted = std::mem::take(&mut self.is_pass_forced)
+
+        let is_needed = std::mem::take(&mut self.is_pass_forced)
             || self.is_short
             || reclaim::is_worth_measuring(
                 self.covered_garbage_bytes,
                 bytes_of(&self.levels.tables()),
             );
-        is_wanted.then(|| (Pass::begin(&self.levels, self.is_short), Duration::ZERO))
+        is_needed.then(|| (Pass::begin(&self.levels, self.is_short), Duration::ZERO))
     }
 
     fn reclaim(&mut self) -> lsm_tree::Result<()> {
@@ -302,15 +311,18 @@ impl Worker {
             return Ok(());
         };
 
-        let began = time::mono();
+        let started_at = time::mono();
         let outcome = pass.step(&self.levels)?;
         let now = time::mono();
-        let worked = worked + now.saturating_duration_since(began);
+        let worked = worked + now.saturating_duration_since(started_at);
         if worked > UNPACED_WORK && !self.is_short {
-            self.rests_until = now + now.saturating_duration_since(began) * REST_FACTOR;
+            self.paused_until = now + now.saturating_duration_since(started_at) * PAUSE_FACTOR;
         }
 
-        if matches!(outcome, Some(Outcome::Done | Outcome::NothingToDo)) {
+        if matches!(
+            outcome,
+            Some(CompactionOutcome::Done | CompactionOutcome::NothingToDo)
+        ) {
             let uncovered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
             self.shared
                 .garbage_bytes
@@ -320,7 +332,7 @@ impl Worker {
 
         match outcome {
             None => self.pass = Some((pass, worked)),
-            Some(Outcome::Done) => {
+            Some(CompactionOutcome::Done) => {
                 tracing::info!(
                     index_bytes = bytes_of(&self.levels.tables()),
                     "the index reclaimed disk space"
@@ -331,13 +343,13 @@ impl Worker {
                     self.pass_at.get_or_insert(now);
                 }
             }
-            Some(Outcome::NothingToDo) => self.rests_until = now + worked * REST_FACTOR,
-            Some(Outcome::NoRoom) => {
+            Some(CompactionOutcome::NothingToDo) => self.paused_until = now + worked * PAUSE_FACTOR,
+            Some(CompactionOutcome::NoRoom) => {
                 tracing::warn!(
                     "the index needs more free space to reclaim space; delete other files on its disk"
                 );
-                (self.pass_at, self.rests_until) =
-                    (Some(now), now + RETRY_AFTER + worked * REST_FACTOR);
+                self.pass_at = Some(now);
+                self.paused_until = now + RETRY_AFTER + worked * PAUSE_FACTOR;
             }
         }
         Ok(())

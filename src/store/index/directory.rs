@@ -65,7 +65,7 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
         dir,
         keyspace: keyspace_of(dir),
         gaps: &gaps,
-        done: Vec::new(),
+        repairs: Vec::new(),
     };
 
     // Unverified gaps are recorded before the new list, so their salvage may have been interrupted.
@@ -81,10 +81,10 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
         Err(error) => repair.reopen(&error)?,
     };
     fs::remove_file(dir.join(CHECK_MARK))
-        .or_else(unless_missing)
+        .or_else(ignore_not_found)
         .map_err(|error| from_io(&error))?;
 
-    let repairs = repair.done;
+    let repairs = repair.repairs;
     Ok(OpenIndex {
         index: ChunkedIndex::open(tree, &dir.join(CHUNKS))?,
         gaps,
@@ -113,7 +113,7 @@ fn is_check_requested(dir: &Path) -> bool {
     dir.join(CHECK_MARK).exists()
 }
 
-/// Also reads the position, so that damage to its block is repaired at once.
+/// Opens the tree and reads its position, so that damage to that block is repaired at once.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
     let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB)))).unwrap_or_else(
@@ -131,7 +131,7 @@ struct Repair<'a> {
     dir: &'a Path,
     keyspace: PathBuf,
     gaps: &'a Gaps,
-    done: Vec<String>,
+    repairs: Vec<String>,
 }
 
 impl Repair<'_> {
@@ -153,7 +153,7 @@ impl Repair<'_> {
         let manifest = Salvage::new(&self.keyspace, &mut next_id).merge_files()?;
 
         self.install(&manifest, &[LostRange::everything(true)])?;
-        self.done.push(format!(
+        self.repairs.push(format!(
             "{cause}; a new list was made from the {} table files",
             files.len()
         ));
@@ -195,13 +195,14 @@ impl Repair<'_> {
         replacements.apply_to(&mut manifest);
         salvage::keep_for_inspection(&self.keyspace, &damaged, &self.dir.join(DAMAGED));
         self.install(&manifest, &replacements.lost)?;
-        self.done.push(format!(
+        self.repairs.push(format!(
             "the damaged tables {damaged:?} were replaced by what is readable of them"
         ));
         Ok(true)
     }
 
-    /// The gaps come first: a tree must never lack an entry without a record of that.
+    /// Records the gaps before it installs the list, because a tree must never lack an entry
+    /// without a record of that.
     fn install(&self, manifest: &Manifest, lost: &[LostRange]) -> Result<(), IndexError> {
         self.gaps.add(lost)?;
         manifest
@@ -228,7 +229,7 @@ impl Repair<'_> {
         self.tables(&Manifest::read(&self.keyspace)?, |_| true)?;
         settings::recreate(&self.dir.join(DB)).map_err(|error| from_io(&error))?;
         let tree = open_tree(self.dir)?;
-        self.done.push(format!(
+        self.repairs.push(format!(
             "the index did not open ({cause}); the engine's own files were written again"
         ));
         Ok(tree)
@@ -239,9 +240,9 @@ impl Repair<'_> {
 fn read_current_list(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
     let manifest = Manifest::read(keyspace)?;
     let mut unlisted = manifest::table_files(keyspace).map_err(|error| from_io(&error))?;
-    manifest
-        .tables()
-        .for_each(|listed| _ = unlisted.remove(&listed.id));
+    for listed in manifest.tables() {
+        unlisted.remove(&listed.id);
+    }
 
     // A kill leaves unlisted tables too. They are unfinished, or were merged, or hold only what the
     // journal replays.
@@ -261,12 +262,11 @@ fn read_current_list(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifes
         return Ok(manifest);
     };
 
-    if manifest
+    let newest_listed = manifest
         .tables()
         .filter_map(|listed| position_of(listed.id))
-        .max()
-        < Some(newest_unlisted)
-    {
+        .max();
+    if newest_listed < Some(newest_unlisted) {
         let detail = format!(
             "{}: its list of tables is older than its tables",
             keyspace.display()
@@ -294,7 +294,8 @@ pub enum Examined {
 
 pub struct DamagedTable {
     pub path: PathBuf,
-    /// If not, only its block index, filter or trailer is damaged, and a salvage loses nothing.
+    /// Whether data blocks are damaged. Otherwise only the block index, filter or trailer is, and a
+    /// salvage loses nothing.
     pub has_lost_entries: bool,
 }
 
@@ -364,7 +365,7 @@ pub fn visit_salvaged(
         dir,
         keyspace: keyspace_of(dir),
         gaps: &gaps,
-        done: Vec::new(),
+        repairs: Vec::new(),
     };
     let manifest = match repair.current_list(checkpoint) {
         // No table is left.
@@ -404,10 +405,10 @@ fn finish_earlier_rebuild(dir: &Path) -> io::Result<()> {
 }
 
 fn remove_dir(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(unless_missing)
+    fs::remove_dir_all(dir).or_else(ignore_not_found)
 }
 
-fn unless_missing(error: io::Error) -> io::Result<()> {
+fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound {
         Ok(())
     } else {

@@ -39,7 +39,8 @@ use crate::index::{Change, END_OF_KEYS, FrozenScan, Index, IndexError, Visit, di
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
-/// fjall's memtable: a larger one means fewer compactions, and more memory while writes go on.
+/// The size at which a memtable is sealed. A larger one means fewer compactions, and more memory
+/// while writes go on.
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) const KEYSPACE: &str = "objects";
@@ -49,7 +50,7 @@ pub const KEYSPACE_DIR: &str = "keyspaces/1";
 pub const CURRENT: &str = "current";
 /// The names of keyspaces, and their settings.
 pub(super) const NAMES_DIR: &str = "keyspaces/0";
-/// Without this file fjall takes the directory for a new database.
+/// Without this file, fjall treats the directory as a new database.
 pub(super) const VERSION_FILE: &str = "version";
 
 /// A smaller object is copied, or a cache that holds it would keep its whole block in memory.
@@ -65,7 +66,8 @@ pub(super) const UNORDERED_MAX: usize = 20;
 const UNORDERED_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
-    /// First, so that its thread ends before the database unlocks the directory.
+    /// This field is dropped first, so that its thread ends before the database unlocks the
+    /// directory.
     compactor: Compactor,
     /// Holds the directory's lock. `None` only while it is opened again.
     database: Mutex<Option<(Database, Keyspace)>>,
@@ -114,21 +116,24 @@ impl FjallIndex {
                 detail: format!("{} is there already", dir.display()),
             });
         }
-        let made = Self::start(dir, cache_bytes)?;
+
+        let index = Self::start(dir, cache_bytes)?;
         let keyspaces = std::fs::File::open(dir.join("keyspaces"));
         keyspaces
             .and_then(|keyspaces| keyspaces.sync_all())
             .map_err(|error| from_io(&error))?;
-        Ok(made)
+        Ok(index)
     }
 
-    /// A missing index is `Corrupt`. An error changes no stored value.
+    /// Opens an existing index, and fails with `Corrupt` if it is missing. An error changes no
+    /// stored value.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
         Self::open_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
     }
 
     pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         let start = || prepare_to_open(dir).and_then(|()| Self::start(dir, cache_bytes));
+
         let index = start()?;
         if index
             .database
@@ -139,6 +144,7 @@ impl FjallIndex {
             settings::remove_leftover(dir);
             return Ok(index);
         }
+
         drop(index);
         if let Err(error) = super::migrate::replace_settings(dir) {
             tracing::warn!(%error, "the index keeps the settings of an older release until the next start");
@@ -147,7 +153,7 @@ impl FjallIndex {
     }
 
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
-        voice::listen();
+        voice::install_logger();
         let guard = Arc::new(Guard::new(dir));
         let (database, objects) = open_database(dir, cache_bytes, &guard)?;
 
@@ -274,17 +280,20 @@ impl FjallIndex {
         let (_, objects) =
             database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
 
-        // A scan may still hold a merged table of the old tree, which deletes its file by name when
-        // it is dropped.
+        // The new tree must not reuse table ids. A scan may still hold a merged table of the old
+        // tree, which deletes its file by name when it is dropped.
         while objects.tree.next_table_id() < old.tree.next_table_id() {
             objects.tree.get_next_table_id();
         }
+
         self.views.switch_to(&objects.tree);
-        self.bulk.get().inspect(|bulk| bulk.clear());
+        if let Some(bulk) = self.bulk.get() {
+            bulk.clear();
+        }
         self.start_compactor()
     }
 
-    /// Returns whether the memtable is full.
+    /// Inserts a change under the next sequence number. Returns whether the memtable is full.
     fn insert(&self, memtable: &Memtable, key: &[u8], object: Option<RecordBytes>) -> bool {
         let number = self.seqno.next();
         let (_, memtable_bytes) = memtable.insert(match object {
@@ -301,12 +310,11 @@ impl FjallIndex {
     /// hold that.
     fn is_full_at(&self, memtable_bytes: u64) -> bool {
         let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
-        memtable_bytes
-            >= if self.guard.is_finishing.load(Ordering::Acquire) {
-                2 * limit
-            } else {
-                limit
-            }
+        if self.guard.is_finishing.load(Ordering::Acquire) {
+            memtable_bytes >= 2 * limit
+        } else {
+            memtable_bytes >= limit
+        }
     }
 
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this
@@ -335,19 +343,19 @@ impl FjallIndex {
         }
     }
 
-    /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it
-    /// is durable. The highest sequence in the tables does not, because a compaction drops
-    /// removals, even the newest.
+    /// Waits until no sealed memtable is left. The tree drops one once its tables are in the synced
+    /// list, which shows that it is durable. The highest sequence number in the tables does not
+    /// show that, because a compaction drops removals, even the newest.
     fn poll_for_flush(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_count() > 0 {
             self.compactor.check()?;
-            let left = deadline.saturating_duration_since(time::mono());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(time::mono());
+            if remaining.is_zero() {
                 return Err(IndexError::Stalled);
             }
             self.pause
                 .1
-                .wait_for(&mut self.pause.0.lock(), left.min(poll));
+                .wait_for(&mut self.pause.0.lock(), remaining.min(poll));
         }
         Ok(())
     }
@@ -378,7 +386,7 @@ fn open_database(
         .open()
         .map_err(from_fjall)?;
     let objects = database
-        .keyspace(KEYSPACE, settings::wanted)
+        .keyspace(KEYSPACE, settings::keyspace_options)
         .map_err(from_fjall)?;
     Ok((database, objects))
 }
@@ -398,6 +406,7 @@ fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
             detail: format!("{}: its keyspace has no name", dir.display()),
         });
     }
+
     discard_journal(dir).map_err(|error| from_io(&error))
 }
 
@@ -556,12 +565,12 @@ impl Index for FjallIndex {
     }
 
     fn bytes(&self) -> u64 {
-        // Without fjall's journal, whose file is made 64 MiB long and is thrown away.
+        // This excludes fjall's journal, whose file is made 64 MiB long and is thrown away.
         bytes_of(self.views.current().tables())
     }
 
-    /// Asks the tree, and may wait for its lock: a view can name a list that the engine has just
-    /// deleted.
+    /// Reads the tree itself, and may wait for its lock, because a view can name a list that the
+    /// engine has just deleted.
     fn files(&self) -> Vec<PathBuf> {
         let _not_while_reopening = self.database.lock();
         let version = self.views.current().tree.current_version();

@@ -47,15 +47,12 @@ impl Guard {
 
     /// Whether the disk has room for a compaction that writes `bytes`.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        has_free(
-            &self.dir,
-            bytes
-                + if bytes < CHECK_EVERY_BYTES {
-                    CHECK_EVERY_BYTES
-                } else {
-                    MARGIN_BYTES
-                },
-        )
+        let margin = if bytes < CHECK_EVERY_BYTES {
+            CHECK_EVERY_BYTES
+        } else {
+            MARGIN_BYTES
+        };
+        has_free(&self.dir, bytes + margin)
     }
 
     /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie
@@ -68,11 +65,12 @@ impl Guard {
     }
 }
 
-/// If the file system does not answer, the write itself reports the cause.
+/// Whether `bytes` are free. If the free space is unknown this returns true, so that the write
+/// itself reports the cause.
 fn has_free(dir: &Path, bytes: u64) -> bool {
-    space::look(dir)
+    space::measure(dir)
         .ok()
-        .is_none_or(|space| space.free >= bytes && space.has_files_for_a_proof())
+        .is_none_or(|space| space.free >= bytes && space.has_files_for_checkpoint())
 }
 
 /// The first entry for a key in these tables, a value or a removal.
@@ -111,7 +109,8 @@ struct Filter {
 }
 
 impl Filter {
-    /// The merge's last table is among the newest files. Flushes may have added others since.
+    /// Syncs the newest table files. The merge's last table is among them, but flushes may have
+    /// added others since.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace = self.dir.join(KEYSPACE_DIR);
         let newest = manifest::table_files(&keyspace)?
@@ -129,6 +128,7 @@ impl CompactionFilter for Filter {
         if !self.newer.is_empty() && find(&self.newer, item.key())?.is_some() {
             return Ok(Verdict::Destroy);
         }
+
         self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
         if self.unchecked_bytes >= CHECK_EVERY_BYTES {
             self.unchecked_bytes = 0;
@@ -137,6 +137,7 @@ impl CompactionFilter for Filter {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
         }
+
         Ok(Verdict::Keep)
     }
 

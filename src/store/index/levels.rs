@@ -18,13 +18,13 @@ use crate::index::view::Views;
 use crate::index::{IndexError, guard};
 
 /// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
-const LAST: u8 = 6;
+const LAST_LEVEL: u8 = 6;
 /// The engine's own size of a table.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's own number of tables at which level 0 is compacted.
 const FLUSHED_TABLES_MAX: usize = 4;
-/// Level 0 is merged with itself until it has one part in so many of a merge with the next level,
-/// or this size.
+/// Level 0 is merged with itself until it makes up 1/N of a merge with the next level, or reaches
+/// [`FLUSHED_BYTES_ENOUGH`].
 const FLUSHED_SHARE_MIN: u64 = 8;
 const FLUSHED_BYTES_ENOUGH: u64 = TABLE_BYTES / 2;
 /// The largest input of a merge that we choose.
@@ -35,7 +35,7 @@ const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum CompactionOutcome {
     Done,
     NothingToDo,
     NoRoom,
@@ -79,8 +79,8 @@ impl Levels {
     }
 
     /// The levels below level 0 that hold tables, from the top.
-    fn used(&self) -> Vec<u8> {
-        (1..=LAST)
+    fn used_levels(&self) -> Vec<u8> {
+        (1..=LAST_LEVEL)
             .filter(|level| !self.level(*level).is_empty())
             .collect()
     }
@@ -122,11 +122,11 @@ impl Levels {
     }
 
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
-    pub(super) fn compact(&self) -> Result<Outcome> {
+    pub(super) fn compact(&self) -> Result<CompactionOutcome> {
         let strategy = Leveled::default();
         let flushed = self.level(0);
         let bytes = match self.preview(&strategy) {
-            Choice::DoNothing => return Ok(Outcome::NothingToDo),
+            Choice::DoNothing => return Ok(CompactionOutcome::NothingToDo),
             Choice::Move(_) | Choice::Drop(_) => 0,
             Choice::Merge(input) => {
                 let is_input = |table: &Table| input.table_ids.contains(&table.id());
@@ -138,40 +138,44 @@ impl Levels {
                 if is_small
                     && flushed.iter().any(is_input)
                     && self.if_room(bytes_of(&flushed), || self.run(PullDown(0, 0)))?
-                        == Outcome::Done
+                        == CompactionOutcome::Done
                 {
-                    return Ok(Outcome::Done);
+                    return Ok(CompactionOutcome::Done);
                 }
                 bytes
             }
         };
+
         let outcome = self.if_room(bytes, || self.with_flushes(|| self.run(strategy)))?;
-        if outcome == Outcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
+        if outcome == CompactionOutcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
             return Ok(outcome);
         }
+
         if self.tree.l0_run_count() < UNORDERED_MAX {
             return self.empty_level_0(bytes_of(&flushed));
         }
+
         // Writes wait for this merge, so it is tried in any case, and the index fails without it.
         match self.empty_level_0(0)? {
-            Outcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
-            outcome @ (Outcome::Done | Outcome::NothingToDo) => Ok(outcome),
+            CompactionOutcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
+            outcome @ (CompactionOutcome::Done | CompactionOutcome::NothingToDo) => Ok(outcome),
         }
     }
 
     /// Merges all tables into the last level, which also drops tombstones.
-    pub(super) fn merge_all(&self, live_bytes: u64) -> Result<Outcome> {
+    pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
         self.if_room(live_bytes, || self.with_flushes(merge))
     }
 
     /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level
     /// above it. Tables that are flushed meanwhile stay in level 0.
-    pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<Outcome> {
+    pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level(0).is_empty() {
-            return Ok(Outcome::NothingToDo);
+            return Ok(CompactionOutcome::NothingToDo);
         }
-        let top = self.used().first().copied().unwrap_or(LAST);
+
+        let top = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
         let both = live_bytes + bytes_of(&self.level(top));
         // Level 1 stays free for `rewrite`.
         if top <= 2 || (both <= MERGE_BYTES_MAX && self.guard.has_room(both)) {
@@ -187,13 +191,15 @@ impl Levels {
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
     /// crate. So we free the level above the table, put a table with one of its keys there, and
     /// have the leveled strategy merge that one down.
-    pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<Outcome> {
-        if self.sink_leftovers()? == Outcome::NoRoom {
-            return Ok(Outcome::NoRoom);
+    pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
+        if self.merge_leftovers()? == CompactionOutcome::NoRoom {
+            return Ok(CompactionOutcome::NoRoom);
         }
+
         let Some((table, newer)) = self.with_newer(id) else {
-            return Ok(Outcome::NothingToDo);
+            return Ok(CompactionOutcome::NothingToDo);
         };
+
         // Moving a level joins its runs, which is only right for a single one.
         let is_sorted = self
             .tree
@@ -203,49 +209,69 @@ impl Levels {
         if newer.is_empty()
             || !is_sorted
             || !self.level(0).is_empty()
-            || self.used().len() == usize::from(LAST)
+            || self.used_levels().len() == usize::from(LAST_LEVEL)
         {
-            return Ok(Outcome::NothingToDo);
+            return Ok(CompactionOutcome::NothingToDo);
         }
+
         // A copy of the newest entry changes no read, on whatever level a crash leaves it.
         let Some(entry) = guard::find(&self.tables(), table.metadata.key_range.min())? else {
-            return Ok(Outcome::NothingToDo);
+            return Ok(CompactionOutcome::NothingToDo);
         };
+
         self.if_room(live_bytes, || {
             self.close_gaps()?;
+
             let is_above = |level: &u8| self.level(*level).iter().all(|table| table.id() != id);
-            let above: Vec<u8> = self.used().into_iter().take_while(is_above).collect();
-            let Some(freed) = above.last() else { return Ok(()) };
-            above.iter().try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
+            let above: Vec<u8> = self
+                .used_levels()
+                .into_iter()
+                .take_while(is_above)
+                .collect();
+            let Some(freed) = above.last() else {
+                return Ok(());
+            };
+            above
+                .iter()
+                .try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
+
             let marker = self.add_table(entry)?;
             self.run(MoveDown(0, *freed))?;
+
             let strategy = overflowing_below(above.len());
             // With any other input the filter could drop the newest value of a key.
-            if matches!(self.preview(&strategy), Choice::Merge(input) if input.table_ids == [marker, id].into_iter().collect()) {
+            if let Choice::Merge(input) = self.preview(&strategy)
+                && input.table_ids == [marker, id].into_iter().collect()
+            {
                 self.guard.dropping_keys_of(newer, || self.run(strategy))?;
             }
             self.close_gaps()
         })
     }
 
-    /// An interrupted `rewrite` leaves a level with a single entry. If such levels have used up all
-    /// others, one of them takes in the level above.
-    fn sink_leftovers(&self) -> Result<Outcome> {
+    /// An interrupted `rewrite` leaves a level with a single entry. If no level is free any more,
+    /// this merges the level above such a leftover into it.
+    fn merge_leftovers(&self) -> Result<CompactionOutcome> {
         let is_leftover = |level: &u8| matches!(&self.level(*level)[..], [table] if table.metadata.item_count == 1);
-        match (2..LAST)
-            .find(is_leftover)
-            .filter(|_| self.used().len() == usize::from(LAST))
-        {
-            Some(level) => self.if_room(bytes_of(&self.level(level - 1)), || {
-                self.run(PullDown(level - 1, level))
-            }),
-            None => Ok(Outcome::NothingToDo),
+        let Some(level) = (2..LAST_LEVEL).find(is_leftover) else {
+            return Ok(CompactionOutcome::NothingToDo);
+        };
+        if self.used_levels().len() != usize::from(LAST_LEVEL) {
+            return Ok(CompactionOutcome::NothingToDo);
         }
+
+        self.if_room(bytes_of(&self.level(level - 1)), || {
+            self.run(PullDown(level - 1, level))
+        })
     }
 
     /// Moves all levels as far down as they go.
     fn close_gaps(&self) -> Result<()> {
-        let moves = self.used().into_iter().rev().zip((1..=LAST).rev());
+        let moves = self
+            .used_levels()
+            .into_iter()
+            .rev()
+            .zip((1..=LAST_LEVEL).rev());
         moves
             .filter(|(from, to)| from != to)
             .try_for_each(|(from, to)| self.run(MoveDown(from, to)))
@@ -259,9 +285,11 @@ impl Levels {
             .path
             .join(lsm_tree::file::TABLES_FOLDER)
             .join(id.to_string());
+
         let mut writer = Writer::new(path.clone(), id, 0)?;
         writer.write(entry)?;
         let (_, checksum) = writer.finish()?.ok_or(lsm_tree::Error::Unrecoverable)?;
+
         let table = Table::recover(
             path,
             checksum,
@@ -289,7 +317,8 @@ impl Levels {
         self.publish(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
     }
 
-    /// Ends a compaction. Readers let go of its input, which deletes those files.
+    /// Ends a compaction by publishing a new view. The input files are deleted once no reader holds
+    /// the old one.
     fn publish(&self, compacted: Result<()>) -> Result<()> {
         self.guard.is_finishing.store(false, Ordering::Release);
         self.views.refresh();
@@ -325,13 +354,18 @@ impl Levels {
 
     /// Runs a compaction that is expected to write `bytes`. If it fails, its unfinished tables are
     /// removed.
-    fn if_room(&self, bytes: u64, compact: impl FnOnce() -> Result<()>) -> Result<Outcome> {
+    fn if_room(
+        &self,
+        bytes: u64,
+        compact: impl FnOnce() -> Result<()>,
+    ) -> Result<CompactionOutcome> {
         if !self.guard.has_room(bytes) {
-            return Ok(Outcome::NoRoom);
+            return Ok(CompactionOutcome::NoRoom);
         }
+
         let first_new = self.tree.next_table_id();
         let Err(error) = compact() else {
-            return Ok(Outcome::Done);
+            return Ok(CompactionOutcome::Done);
         };
 
         let version = self.tree.current_version();
@@ -341,14 +375,16 @@ impl Levels {
         if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
             return Err(error);
         }
+
         for id in first_new..self.tree.next_table_id() {
             if version.iter_tables().all(|table| table.id() != id) {
                 let _or_at_the_next_open =
                     fs::remove_file(dir.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string()));
             }
         }
+
         if matches!(from_lsm(&error), IndexError::Full { .. }) {
-            Ok(Outcome::NoRoom)
+            Ok(CompactionOutcome::NoRoom)
         } else {
             Err(error)
         }

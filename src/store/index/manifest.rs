@@ -85,12 +85,12 @@ impl Manifest {
         decode(&bytes).ok_or_else(|| corrupt(keyspace, "its list of tables has an unknown format"))
     }
 
-    /// The newest first.
+    /// The runs of all levels, the newest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = &Run> {
         self.levels.iter().flatten()
     }
 
-    /// The newest first.
+    /// The tables of all runs, the newest first.
     pub fn tables(&self) -> impl Iterator<Item = &ListedTable> {
         self.runs().flatten()
     }

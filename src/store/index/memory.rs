@@ -102,7 +102,7 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
-    fn set_short_of_space(&self, _has_no_disk: bool) {}
+    fn set_short_of_space(&self, _is_short: bool) {}
 
     fn bytes(&self) -> u64 {
         let map = self.map.read();

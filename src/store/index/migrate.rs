@@ -16,9 +16,9 @@ use super::fjall::NAMES_DIR;
 use super::settings;
 
 pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
-    let wanted = settings::wanted();
-    stored.index_block_partitioning_policy == wanted.index_block_partitioning_policy
-        && stored.filter_block_partitioning_policy == wanted.filter_block_partitioning_policy
+    let current = settings::keyspace_options();
+    stored.index_block_partitioning_policy == current.index_block_partitioning_policy
+        && stored.filter_block_partitioning_policy == current.filter_block_partitioning_policy
 }
 
 /// fjall stores the settings when it creates a keyspace, and has no call to change them. So the

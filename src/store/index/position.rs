@@ -32,10 +32,12 @@ impl IndexPosition {
         entry: Option<InternalValue>,
         last_change: Option<SeqNo>,
     ) -> Option<Self> {
-        entry
-            .filter(|entry| Some(entry.key.seqno) == last_change)
-            .as_ref()
-            .and_then(Self::decode)
+        let entry = entry?;
+        if Some(entry.key.seqno) == last_change {
+            Self::decode(&entry)
+        } else {
+            None
+        }
     }
 
     pub(super) fn decode(entry: &InternalValue) -> Option<Self> {

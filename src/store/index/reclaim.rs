@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use lsm_tree::{Result, Table, TableId};
 
 use crate::index::guard;
-use crate::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
+use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of};
 
 #[cfg(test)]
 mod tests;
 
 /// Less garbage than this is left to ordinary compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
-/// Data is rewritten when one part in this many is garbage. This bounds the wear on flash memory.
+/// Data is rewritten when 1/N of it is garbage. This bounds the wear on flash memory.
 const SHARE: u64 = 10;
-/// The same while free space is below the reserve.
+/// Replaces [`SHARE`] while free space is below the reserve.
 const SHARE_WHEN_SHORT: u64 = 100;
 /// An index with at most this much live data is rewritten in one go.
 const SMALL_INDEX_BYTES: u64 = 64 * 1024 * 1024;
@@ -30,7 +30,7 @@ struct Garbage {
     /// Values that a newer entry replaces or removes.
     values: u64,
     /// Tombstones. Only a merge into the last level drops them.
-    marks: u64,
+    tombstones: u64,
 }
 
 /// Whether so much new garbage may have brought some tables of an index to their [`SHARE`].
@@ -67,7 +67,7 @@ impl Pass {
     }
 
     /// Measures or rewrites one table. Returns the outcome when the pass has ended.
-    pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
+    pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
         if let Some(id) = self.unmeasured.pop() {
             let scan = || {
                 levels
@@ -79,11 +79,12 @@ impl Pass {
                 .extend(levels.with_flushes(scan)?.map(|garbage| (id, garbage)));
             return Ok(None);
         }
+
         let Some(chosen) = &mut self.chosen else {
             return self.choose(levels);
         };
         let Some(id) = chosen.pop() else {
-            return Ok(Some(Outcome::Done));
+            return Ok(Some(CompactionOutcome::Done));
         };
         let Some(live) = levels
             .with_newer(id)
@@ -91,47 +92,59 @@ impl Pass {
         else {
             return Ok(None);
         };
+
         let flushed = self.live_bytes(&levels.level(0));
-        if levels.empty_level_0(flushed)? == Outcome::NoRoom {
-            return Ok(Some(Outcome::NoRoom));
+        if levels.empty_level_0(flushed)? == CompactionOutcome::NoRoom {
+            return Ok(Some(CompactionOutcome::NoRoom));
         }
 
-        // A flush came during that merge.
+        // A flush refilled level 0 during that merge, so the table is tried again.
         if !levels.level(0).is_empty() {
             self.chosen.get_or_insert_default().push(id);
             return Ok(None);
         }
-        Ok(Some(levels.rewrite(id, live)?).filter(|outcome| *outcome == Outcome::NoRoom))
+
+        match levels.rewrite(id, live)? {
+            CompactionOutcome::NoRoom => Ok(Some(CompactionOutcome::NoRoom)),
+            CompactionOutcome::Done | CompactionOutcome::NothingToDo => Ok(None),
+        }
     }
 
-    fn choose(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
+    fn choose(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
         let mut tables = levels.tables();
         let total = bytes_of(&tables);
-        let marks = tables
+        let tombstones = tables
             .iter()
-            .map(|table| self.garbage_of(table).marks)
+            .map(|table| self.garbage_of(table).tombstones)
             .sum();
-        let live = self.live_bytes(&tables).saturating_sub(marks);
+        let live = self.live_bytes(&tables).saturating_sub(tombstones);
+
         let is_small = live <= SMALL_INDEX_BYTES && total <= MERGE_BYTES_MAX;
-        if is_small && self.pays(total - live, total) && levels.merge_all(live)? == Outcome::Done {
-            return Ok(Some(Outcome::Done));
+        if is_small
+            && self.is_worth_rewriting(total - live, total)
+            && levels.merge_all(live)? == CompactionOutcome::Done
+        {
+            return Ok(Some(CompactionOutcome::Done));
         }
+
         tables
             .retain(|table| self.garbage_of(table).values * self.share >= table.metadata.file_size);
+
         // The first rewrite also costs a merge of the upper levels.
-        if !self.pays(
+        if !self.is_worth_rewriting(
             bytes_of(&tables) - self.live_bytes(&tables),
             total.min(MERGE_BYTES_MAX),
         ) {
-            return Ok(Some(Outcome::NothingToDo));
+            return Ok(Some(CompactionOutcome::NothingToDo));
         }
+
         tables.sort_by_key(|table| self.live_bytes(std::slice::from_ref(table)));
         self.chosen = Some(tables.iter().rev().map(Table::id).collect());
         Ok(None)
     }
 
-    fn pays(&self, garbage: u64, of: u64) -> bool {
-        garbage >= GARBAGE_BYTES_MIN.max(of / self.share)
+    fn is_worth_rewriting(&self, garbage: u64, total: u64) -> bool {
+        garbage >= GARBAGE_BYTES_MIN.max(total / self.share)
     }
 
     fn garbage_of(&self, table: &Table) -> Garbage {
@@ -152,25 +165,27 @@ fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
     if newer.is_empty() && table.tombstone_count() == 0 {
         return Ok(Garbage::default());
     }
-    let mut all = 0;
+
+    let mut total_bytes = 0;
     let mut garbage = Garbage::default();
     let mut previous = None;
     for entry in table.scan()? {
         let entry = entry?;
         let key = &entry.key.user_key;
         let bytes = (key.len() + entry.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
-        all += bytes;
+        total_bytes += bytes;
         if entry.is_tombstone() {
-            garbage.marks += bytes;
+            garbage.tombstones += bytes;
         } else if previous.as_ref() == Some(key) || guard::find(newer, key)?.is_some() {
             garbage.values += bytes;
         }
         previous = Some(entry.key.user_key);
     }
-    // A table may be compressed.
-    let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / all.max(1);
+
+    // The sizes are scaled to the file, because a table may be compressed.
+    let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / total_bytes.max(1);
     Ok(Garbage {
         values: on_disk(garbage.values),
-        marks: on_disk(garbage.marks),
+        tombstones: on_disk(garbage.tombstones),
     })
 }

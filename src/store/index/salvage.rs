@@ -23,7 +23,8 @@ use crate::index::{END_OF_KEYS, IndexError, guard};
 
 /// The size at which a merge begins its next table, as in the engine's own merges.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// So many damaged tables are kept for inspection. A failing disk must not fill up with them.
+/// At most this many damaged tables are kept for inspection, so that a failing disk does not fill
+/// up with them.
 const KEPT_TABLES_MAX: usize = 4;
 
 /// Keys whose entries may be lost.
@@ -54,9 +55,9 @@ pub(super) struct Replacements {
 
 impl Replacements {
     pub fn apply_to(&self, manifest: &mut Manifest) {
-        self.tables
-            .iter()
-            .for_each(|(damaged, new)| manifest.replace(*damaged, *new));
+        for (damaged, new) in &self.tables {
+            manifest.replace(*damaged, *new);
+        }
     }
 }
 
@@ -120,7 +121,7 @@ impl<'a> Salvage<'a> {
             }
         }
 
-        // From the oldest run on, so that the tables below a damaged one are readable.
+        // The oldest run is repaired first, so that the tables below a damaged one are readable.
         let runs: Vec<&Run> = manifest.runs().collect();
         let mut older = Vec::new();
         for (depth, run) in runs.iter().enumerate().rev() {
@@ -142,7 +143,7 @@ impl<'a> Salvage<'a> {
 
                 let bounds =
                     table.map_or_else(|| between_neighbours(run, position, &opened), range_of);
-                let context = Context {
+                let context = DamageContext {
                     table,
                     bounds,
                     newer: &newer,
@@ -161,7 +162,7 @@ impl<'a> Salvage<'a> {
     fn copy(
         &mut self,
         id: TableId,
-        context: &Context<'_>,
+        context: &DamageContext<'_>,
         lost: &mut Vec<LostRange>,
     ) -> Result<Option<ListedTable>, IndexError> {
         let file = blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
@@ -202,7 +203,7 @@ impl<'a> Salvage<'a> {
                 Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
                 Ok(_) | Err(_) => {
                     let bounds = Vec::new()..successor(&END_OF_KEYS);
-                    let context = Context {
+                    let context = DamageContext {
                         table: None,
                         bounds,
                         newer: &[],
@@ -234,18 +235,18 @@ impl<'a> Salvage<'a> {
 }
 
 /// What is known about a damaged table.
-struct Context<'a> {
-    /// `None` if it does not open.
+struct DamageContext<'a> {
+    /// The damaged table, or `None` if it does not open.
     table: Option<&'a Table>,
-    /// Its keys lie in this range.
+    /// The table's keys lie in this range.
     bounds: Range<Vec<u8>>,
     newer: &'a [Table],
     older: &'a [Table],
 }
 
-impl Context<'_> {
-    /// The search for the next block after a damaged header could find a block that is only the
-    /// content of a value.
+impl DamageContext<'_> {
+    /// Whether a block belongs to this table. The search for the next block after a damaged header
+    /// could find one that is only the content of a value.
     fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return false;

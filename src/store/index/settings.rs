@@ -9,9 +9,9 @@ use fjall::{Database, KeyspaceCreateOptions};
 
 use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
 
-/// The block cache takes one part in so many of the memory. It is there for filters and block
-/// indexes, which need about 2 MiB for a million small keys. Values come from the kernel's page
-/// cache, which takes all free memory.
+/// The block cache gets 1/N of the memory. It holds filters and block indexes, which need about 2
+/// MiB for a million small keys. Values come from the kernel's page cache, which takes all free
+/// memory.
 const CACHE_SHARE: u64 = 512;
 /// A small machine gives a larger share, up to this size. Compactions push the filters out of its
 /// page cache.
@@ -19,7 +19,7 @@ const SMALL_CACHE_BYTES: u64 = 64 << 20;
 const SMALL_CACHE_SHARE: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
-/// Larger than a memtable gets: we rotate it ourselves.
+/// No memtable reaches this size, so fjall never rotates one. The index does that itself.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
 /// A temporary empty database whose settings are copied.
 pub(super) const TEMPLATE_DIR: &str = "template";
@@ -36,7 +36,7 @@ pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
 /// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of
 /// the cache admits, and each lookup would read it anew. Level 0 is no exception, because its
 /// tables can move down unchanged.
-pub(super) fn wanted() -> KeyspaceCreateOptions {
+pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(MEMTABLE_NEVER_FULL)
         .manual_journal_persist(true)
@@ -71,7 +71,7 @@ pub(super) fn create_template(dir: &Path) -> io::Result<PathBuf> {
         .worker_threads_unchecked(0)
         .open();
     empty
-        .and_then(|empty| empty.keyspace(KEYSPACE, wanted).map(drop))
+        .and_then(|empty| empty.keyspace(KEYSPACE, keyspace_options).map(drop))
         .map_err(io::Error::other)?;
     Ok(template)
 }
@@ -125,7 +125,9 @@ mod tests {
                 .open()
                 .unwrap();
             (
-                database.keyspace(KEYSPACE, super::wanted).unwrap(),
+                database
+                    .keyspace(KEYSPACE, super::keyspace_options)
+                    .unwrap(),
                 database,
             )
         };

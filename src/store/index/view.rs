@@ -22,9 +22,9 @@ type Range = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries +
 /// visible until the active memtable is sealed.
 pub(super) struct View {
     pub active: Arc<Memtable>,
-    /// The newest first.
+    /// The sealed memtables, the newest first.
     sealed: Vec<Arc<Memtable>>,
-    /// The newest first. The tables of a run are sorted and disjoint.
+    /// The runs of tables, the newest first. The tables of a run are sorted and disjoint.
     runs: Vec<Vec<Table>>,
     pub level_0_runs: usize,
     /// The number of the list of tables. It rises with every flush and merge.
@@ -36,8 +36,8 @@ pub(super) struct View {
 impl View {
     /// `sealed` may include memtables that have been flushed.
     fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
-        // Counted before the tables are listed, so that a concurrent flush leaves its entries in at
-        // least one of them.
+        // The memtables are counted before the tables are listed, so that a concurrent flush leaves
+        // its entries in at least one of them.
         sealed.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
         let runs = version
@@ -150,7 +150,7 @@ impl Views {
 
     /// Publishes the result of a flush or a merge.
     pub fn refresh(&self) {
-        let _turn = self.publishing.lock();
+        let _publishing = self.publishing.lock();
         let old = self.current();
         self.publish(View::of(&old.tree, old.sealed.clone()));
     }
@@ -158,7 +158,7 @@ impl Views {
     /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at
     /// the same time.
     pub fn rotate(&self) -> bool {
-        let _turn = self.publishing.lock();
+        let _publishing = self.publishing.lock();
         let old = self.current();
         let Some(newly_sealed) = old.tree.rotate_memtable() else {
             return false;
@@ -173,12 +173,12 @@ impl Views {
 
     /// Continues with a tree that was opened again. All memtables of the old one must be flushed.
     pub fn switch_to(&self, tree: &AnyTree) {
-        let _turn = self.publishing.lock();
+        let _publishing = self.publishing.lock();
         self.publish(View::of(tree, Vec::new()));
     }
 
     fn publish(&self, view: View) {
-        // Dropped after the lock is released, because that may delete files.
+        // The old view is dropped after the lock is released, because that may delete files.
         let _old = std::mem::replace(&mut *self.current.write(), Arc::new(view));
     }
 }

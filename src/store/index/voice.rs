@@ -14,19 +14,19 @@ use ringfort_base::time;
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 
-/// The crates that are captured. Others report errors in other ways, or log what remote clients can
-/// provoke.
-const SPEAKERS: [&str; 2] = ["fjall", "lsm_tree"];
+/// The crates whose logs are captured. Others report errors in other ways, or log what remote
+/// clients can provoke.
+const CAPTURED_CRATES: [&str; 2] = ["fjall", "lsm_tree"];
 
-static VOICE: Voice = Voice::new();
+static LOGGER: EngineLogger = EngineLogger::new();
 
-struct Voice {
+struct EngineLogger {
     /// The first error since the process began.
     first_error: Mutex<Option<String>>,
     logged_at: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Voice {
+impl EngineLogger {
     const fn new() -> Self {
         Self {
             first_error: Mutex::new(None),
@@ -47,10 +47,10 @@ impl Voice {
     }
 }
 
-impl Log for Voice {
+impl Log for EngineLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let first = metadata.target().split("::").next();
-        metadata.level() <= Level::Warn && SPEAKERS.iter().any(|speaker| first == Some(*speaker))
+        metadata.level() <= Level::Warn && CAPTURED_CRATES.iter().any(|name| first == Some(*name))
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -76,51 +76,51 @@ impl Log for Voice {
     fn flush(&self) {}
 }
 
-pub fn listen() {
+pub fn install_logger() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // If another logger is installed, it gets the messages.
-        if log::set_logger(&VOICE).is_ok() {
+        if log::set_logger(&LOGGER).is_ok() {
             log::set_max_level(LevelFilter::Warn);
         }
     });
 }
 
 pub fn first_error() -> Option<String> {
-    VOICE.first_error.lock().clone()
+    LOGGER.first_error.lock().clone()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{REPEAT_AFTER, Voice, first_error, listen};
+    use super::{EngineLogger, REPEAT_AFTER, first_error, install_logger};
     use ringfort_base::time;
 
     #[test]
     fn a_repeated_message_is_logged_once_a_minute() {
-        let voice = Voice::new();
+        let logger = EngineLogger::new();
         let began = time::mono();
-        assert!(voice.admit("block 1", began) && voice.admit("block 2", began));
-        assert!(!voice.admit("block 1", began + REPEAT_AFTER / 2));
-        assert!(voice.admit("block 1", began + REPEAT_AFTER));
+        assert!(logger.admit("block 1", began) && logger.admit("block 2", began));
+        assert!(!logger.admit("block 1", began + REPEAT_AFTER / 2));
+        assert!(logger.admit("block 1", began + REPEAT_AFTER));
     }
 
     #[test]
     fn the_first_error_of_the_engine_is_kept_and_nobody_else_is_heard() {
-        listen();
+        install_logger();
         log::error!(target: "fjall", "an error");
         assert!(first_error().is_some());
 
         // Other tests of this process cause engine errors too, so the order needs a logger of its
         // own.
-        let voice = Voice::new();
-        log::error!(logger: voice, target: "rustls::conn", "a stranger knocked");
-        log::warn!(logger: voice, target: "fjall::compaction", "this takes long");
-        assert_eq!(*voice.first_error.lock(), None);
+        let logger = EngineLogger::new();
+        log::error!(logger: logger, target: "rustls::conn", "a stranger knocked");
+        log::warn!(logger: logger, target: "fjall::compaction", "this takes long");
+        assert_eq!(*logger.first_error.lock(), None);
 
-        log::error!(logger: voice, target: "fjall::worker_pool", "Worker #0 crashed: Io(Input/output error)");
-        log::error!(logger: voice, target: "lsm_tree", "and then");
+        log::error!(logger: logger, target: "fjall::worker_pool", "Worker #0 crashed: Io(Input/output error)");
+        log::error!(logger: logger, target: "lsm_tree", "and then");
         assert_eq!(
-            voice.first_error.lock().as_deref(),
+            logger.first_error.lock().as_deref(),
             Some("Worker #0 crashed: Io(Input/output error)")
         );
     }

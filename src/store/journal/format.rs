@@ -1,4 +1,4 @@
-//! Bytes of the journal. All numbers little-endian.
+//! The byte layout of the journal. All numbers are little-endian.
 //!
 //! ```text
 //! segment  = header 64 B, then groups without gaps, then zeros to its preallocated size
@@ -9,7 +9,7 @@
 //! body     = records, each: len 4 · bytes
 //! chain'   = first 16 bytes of SHA-256 over the header (which holds the chain so far and the body's checksum)
 //! ```
-//! The tag is random per journal: bytes of another journal in reused blocks do not fit.
+//! The tag is random per journal, so another journal's bytes in reused blocks fail the checks.
 
 use crate::journal::Position;
 use ringfort_base::checksum;
@@ -89,6 +89,7 @@ pub fn encode_group<'a>(
         .into_iter()
         .map(|record| record_bytes(record.len()))
         .sum();
+
     let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + body + ALIGN);
     bytes.resize(GROUP_HEADER_BYTES, 0);
     let mut count: u32 = 0;
@@ -97,6 +98,7 @@ pub fn encode_group<'a>(
         bytes.extend_from_slice(record);
         count += 1;
     }
+
     let body_len = to_u32(bytes.len() - GROUP_HEADER_BYTES);
     bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
     let body_crc = checksum::crc32c(&[bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default()]);
@@ -108,28 +110,30 @@ pub fn encode_group<'a>(
         chain: at.chain,
         body_crc,
     };
+
     let header = encode_header(tag, &header);
-    if let Some(room) = bytes.get_mut(..GROUP_HEADER_BYTES) {
-        room.copy_from_slice(&header);
+    if let Some(header_slot) = bytes.get_mut(..GROUP_HEADER_BYTES) {
+        header_slot.copy_from_slice(&header);
     }
-    let behind = Position {
+
+    let end = Position {
         segment: at.segment,
         offset: at.offset + bytes.len() as u64,
         group: at.group + 1,
         chain: checksum::sha256_16(&[&header]),
     };
-    (bytes, behind)
+    (bytes, end)
 }
 
 fn to_u32(len: usize) -> u32 {
     // The writer gathers at most GROUP_BYTES_MAX, or one record. A violation must not reach the
     // disk.
-    u32::try_from(len)
-        .ok()
-        .filter(|len| *len as usize <= GROUP_BYTES_MAX + MERGED_BYTES_MAX)
-        .unwrap_or_else(|| {
+    match u32::try_from(len) {
+        Ok(checked) if len <= GROUP_BYTES_MAX + MERGED_BYTES_MAX => checked,
+        Ok(_) | Err(_) => {
             unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX")
-        })
+        }
+    }
 }
 
 fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
@@ -164,6 +168,7 @@ pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     if !bytes.starts_with(GROUP_MAGIC) {
         return None;
     }
+
     let header = GroupHeader {
         body_len: u32_at(bytes, 4)?,
         group: u64_at(bytes, 8)?,
@@ -197,15 +202,17 @@ pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     if checksum::crc32c(&[padded]) != header.body_crc {
         return None;
     }
+
     let mut rest = padded.get(..body_len)?;
     let mut records = Vec::new();
     for _ in 0..header.records {
-        let (len, behind) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
-        let (record, behind) =
-            behind.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
+        let (len, tail) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
+        let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
+        let (record, tail) = tail.split_at_checked(len)?;
         records.push(record);
-        rest = behind;
+        rest = tail;
     }
+
     let chain = checksum::sha256_16(&[bytes.get(..GROUP_HEADER_BYTES)?]);
     rest.is_empty().then_some(Group {
         header,

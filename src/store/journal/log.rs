@@ -14,10 +14,10 @@ use crate::journal::{JournalError, Position, Sizes, format, superblock};
 #[derive(Debug)]
 pub struct Segment<F> {
     pub number: u64,
-    /// In bytes.
+    /// The size of the file in bytes.
     pub size: u64,
-    /// Later bytes are only reserved, so the first sync of each block there also writes the file
-    /// system's metadata.
+    /// The offset up to which the file was written. Later bytes are only reserved, so the first
+    /// sync of each block there also writes the file system's metadata.
     pub filled_to: u64,
     pub file: F,
 }
@@ -25,11 +25,11 @@ pub struct Segment<F> {
 /// How a new segment gets its zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fill {
-    /// Page by page. Larger pieces make the page cache keep large folios, and then every sync of a
-    /// small group writes a whole one: measured, four times the bytes.
+    /// Zeros are written page by page. Larger pieces make the page cache keep large folios, and
+    /// every sync of a small group then writes a whole folio: four times the bytes, as measured.
     Pages,
-    /// The groups of a busy journal are as large as such a folio. Larger pieces halve the CPU time
-    /// per segment, as reusing old segments would.
+    /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
+    /// This halves the CPU time per segment, as reusing old segments would.
     Folios,
     /// The blocks are only reserved. For large groups, zeros would double the bytes written to save
     /// little.
@@ -41,9 +41,9 @@ const FOLIO_BYTES: usize = 32 * 1024;
 
 /// A group with a chunk of a file has at least this size.
 pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
-/// After so many small groups in a row, reserved blocks are filled ahead of them, in steps of this
-/// size.
+/// After this many small groups in a row, the reserved blocks ahead of them are filled with zeros.
 const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
+/// The size of each step in which reserved blocks are filled.
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
@@ -72,7 +72,7 @@ pub struct Log<D: Disk> {
     /// The superblock has not been written since the last rotation.
     pub(super) rotated: bool,
     /// Writes that failed on a full disk and must precede any other.
-    pub(super) owed: Option<Owed>,
+    pub(super) pending_writes: Option<PendingWrites>,
     /// Groups since the last large one.
     pub(super) small_groups: u32,
 }
@@ -80,7 +80,7 @@ pub struct Log<D: Disk> {
 /// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot
 /// shares) needs new blocks for each write, even into a segment that was already filled with zeros.
 #[derive(Debug)]
-pub(super) struct Owed {
+pub(super) struct PendingWrites {
     /// The end offset of an unfinished group that must be zeroed.
     pub(super) cut_to: u64,
     /// After an unclean shutdown, the current segment's bytes up to the last group. They may be
@@ -106,20 +106,20 @@ pub(super) fn prepare_with<D: Disk>(
     tag: u64,
     number: u64,
     size: u64,
-    how: Fill,
+    method: Fill,
 ) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
-    let begun = format!("{name}.new");
-    let made = fill(disk, &begun, tag, number, size, how);
-    let segment = match made {
+    let temporary = format!("{name}.new");
+    let segment = match fill(disk, &temporary, tag, number, size, method) {
         Ok(segment) => segment,
         Err(error) => {
             // Best effort: a leftover is removed at the next open as well.
-            let _leftover = disk.remove(&begun);
+            let _leftover = disk.remove(&temporary);
             return Err(error);
         }
     };
-    disk.rename(&begun, &name)?;
+
+    disk.rename(&temporary, &name)?;
     disk.sync_dir()?;
     Ok(segment)
 }
@@ -130,24 +130,26 @@ fn fill<D: Disk>(
     tag: u64,
     number: u64,
     size: u64,
-    how: Fill,
+    method: Fill,
 ) -> io::Result<Segment<D::File>> {
-    let piece = if how == Fill::Pages {
+    let piece = if method == Fill::Pages {
         PAGE_BYTES
     } else {
         FOLIO_BYTES
     };
+
     if disk.list()?.iter().any(|known| known == name) {
         disk.remove(name)?;
     }
     let file = disk.create(name)?;
+
     let mut first = format::segment_header(tag, number, size);
     first.resize(piece.min(usize::try_from(size).unwrap_or(piece)), 0);
     disk::write_all_at(&file, &first, 0)?;
     let mut at = first.len() as u64;
 
     // Not every file system can reserve blocks. On a full disk the zeros fail too.
-    if how == Fill::Reserve && file.allocate(size).is_ok() {
+    if method == Fill::Reserve && file.allocate(size).is_ok() {
         file.sync_data()?;
         return Ok(Segment {
             number,
@@ -206,13 +208,13 @@ impl<D: Disk> Log<D> {
     /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and
     /// size.
     pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
-        let wanted = (
+        let arguments = (
             Arc::clone(&self.disk),
             self.superblock.tag,
             self.current.number + 1,
             self.sizes.segment,
         );
-        self.next.is_none().then_some(wanted)
+        self.next.is_none().then_some(arguments)
     }
 
     /// Whether a group with this body fits into the current segment.
@@ -236,7 +238,7 @@ impl<D: Disk> Log<D> {
             // Overwrite zeros with zeros, because only a write shows whether the file system has
             // free blocks.
             let end = self.at.offset + format::group_bytes(body_len) as u64;
-            return zero(&self.current.file, self.at.offset, end).map_err(refused_or_poisoned);
+            return zero(&self.current.file, self.at.offset, end).map_err(classify_write_error);
         }
         if self.next.is_none() {
             self.next = Some(self.make_next()?);
@@ -244,22 +246,24 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process
-    /// must exit.
+    /// Retries the writes in `pending_writes`. They stay there after `NoSpace`. After `Poisoned`
+    /// the process must exit.
     pub(super) fn retry_pending_writes(&mut self) -> Result<(), JournalError> {
-        let Some(owed) = &self.owed else {
+        let Some(pending_writes) = &self.pending_writes else {
             return Ok(());
         };
+
         let file = &self.current.file;
-        zero(file, self.at.offset, owed.cut_to)
-            .and_then(|()| disk::write_all_at(file, &owed.rewrite, 0))
-            .map_err(refused_or_poisoned)?;
+        zero(file, self.at.offset, pending_writes.cut_to)
+            .and_then(|()| disk::write_all_at(file, &pending_writes.rewrite, 0))
+            .map_err(classify_write_error)?;
         file.sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
-        if let Some(found) = &owed.found {
+
+        if let Some(found) = &pending_writes.found {
             superblock::renew(&self.superblock_file, found, &self.superblock)?;
         }
-        self.owed = None;
+        self.pending_writes = None;
         Ok(())
     }
 
@@ -273,7 +277,7 @@ impl<D: Disk> Log<D> {
         .map_err(|source| JournalError::NoSpace { source })
     }
 
-    pub fn give_next(&mut self, segment: Segment<D::File>) {
+    pub fn set_next(&mut self, segment: Segment<D::File>) {
         assert_eq!(
             segment.number,
             self.current.number + 1,
@@ -301,30 +305,33 @@ impl<D: Disk> Log<D> {
             !self.unsynced,
             "one group in flight: the one before must be synced first"
         );
+
         self.retry_pending_writes()?;
         let body: usize = records
             .clone()
             .into_iter()
             .map(|record| format::record_bytes(record.len()))
             .sum();
+
         if !self.fits(body) {
             self.rotate()?;
         }
-        let (bytes, behind) = format::encode_group(self.superblock.tag, self.at, flags, records);
+
+        let (bytes, end) = format::encode_group(self.superblock.tag, self.at, flags, records);
         assert_eq!(
-            behind.group,
+            end.group,
             self.at.group + 1,
             "groups are numbered without a gap"
         );
         assert_eq!(
-            behind.segment, self.current.number,
+            end.segment, self.current.number,
             "a position names the segment that holds its group"
         );
         assert!(
-            behind.offset <= self.current.size,
+            end.offset <= self.current.size,
             "a group fits into an empty segment"
         );
-        self.fill_ahead(body, behind.offset)?;
+        self.fill_ahead(body, end.offset)?;
 
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a
         // nonzero byte and fails its checksum, so recovery cannot take it for complete.
@@ -334,20 +341,21 @@ impl<D: Disk> Log<D> {
             bytes.get(..len).unwrap_or_default(),
             self.at.offset,
         ) {
-            let error = refused_or_poisoned(source);
+            let error = classify_write_error(source);
             if matches!(error, JournalError::NoSpace { .. }) {
-                self.owed = Some(Owed {
-                    cut_to: behind.offset,
+                self.pending_writes = Some(PendingWrites {
+                    cut_to: end.offset,
                     rewrite: Vec::new(),
                     found: None,
                 });
             }
             return Err(error);
         }
-        self.at = behind;
+
+        self.at = end;
         self.marked = flags & format::FLAG_MARK != 0;
         self.unsynced = true;
-        Ok(behind)
+        Ok(end)
     }
 
     /// Keeps the syncs of small groups cheap in a segment that was reserved for large ones.
@@ -364,7 +372,7 @@ impl<D: Disk> Log<D> {
         let from = end.next_multiple_of(PAGE_BYTES as u64);
         self.current.filled_to = self.current.size.min(from + FILL_AHEAD_BYTES);
         zero_in_pieces(&self.current.file, from, self.current.filled_to, PAGE_BYTES)
-            .map_err(refused_or_poisoned)
+            .map_err(classify_write_error)
     }
 
     /// Makes the last group durable. After `Poisoned` the process must exit and never retry.
@@ -374,6 +382,7 @@ impl<D: Disk> Log<D> {
             .sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
         self.unsynced = false;
+
         if self.rotated {
             match self.write_superblock() {
                 // The group is still durable. The next sync retries the superblock.
@@ -390,9 +399,9 @@ impl<D: Disk> Log<D> {
     /// Writes and syncs a mark after the last group, so that recovery can tell damage to that group
     /// from an unfinished write.
     pub fn mark(&mut self) -> Result<Position, JournalError> {
-        let behind = self.append_flagged(format::FLAG_MARK, [])?;
+        let end = self.append_flagged(format::FLAG_MARK, [])?;
         self.sync()?;
-        Ok(behind)
+        Ok(end)
     }
 
     fn rotate(&mut self) -> Result<(), JournalError> {
@@ -428,6 +437,7 @@ impl<D: Disk> Log<D> {
             proven.group <= self.at.group,
             "nothing can be proven that was not written"
         );
+
         let only_a_mark_follows = self.marked && proven.group + 1 == self.at.group;
         let proven = if only_a_mark_follows { self.at } else { proven };
         let first_kept = proven.segment;
@@ -443,16 +453,13 @@ impl<D: Disk> Log<D> {
     pub fn purge(&self, unneeded: Range<u64>) -> Result<(), JournalError> {
         let is_empty = unneeded.is_empty();
         for number in unneeded {
-            let removed = self.disk.remove(&format::segment_name(number));
-            let gone = removed.or_else(|error| {
-                if error.kind() == io::ErrorKind::NotFound {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            });
-            gone.map_err(JournalError::io("removing an old segment"))?;
+            if let Err(error) = self.disk.remove(&format::segment_name(number))
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(JournalError::io("removing an old segment")(error));
+            }
         }
+
         if !is_empty {
             self.disk
                 .sync_dir()
@@ -497,9 +504,9 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// A write to a full disk changes nothing that matters. After any other error the state of the disk
-/// is unknown.
-pub(super) fn refused_or_poisoned(source: io::Error) -> JournalError {
+/// Classifies a failed write. A write to a full disk changes nothing that matters, but after any
+/// other error the state of the disk is unknown.
+pub(super) fn classify_write_error(source: io::Error) -> JournalError {
     if crate::data_dir::is_disk_full(source.kind()) {
         JournalError::NoSpace { source }
     } else {

@@ -23,7 +23,8 @@ impl Needed {
         first.store(*needed.start(), Ordering::Release);
     }
 
-    /// If a segment is missing and a later call still includes it, someone else removed it.
+    /// Returns the needed segments. If one is missing and a later call still includes it, something
+    /// other than the journal removed it.
     pub fn segments(&self) -> RangeInclusive<u64> {
         let [first, last] = &self.0;
         first.load(Ordering::Acquire)..=last.load(Ordering::Acquire)

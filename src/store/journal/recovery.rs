@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use crate::disk;
 use crate::disk::{Disk, DiskFile};
-use crate::journal::log::{Log, Owed, Segment};
+use crate::journal::log::{Log, PendingWrites, Segment};
 use crate::journal::superblock::Superblock;
 use crate::journal::{Cut, JournalError, Position, Report, Sizes, format, log, superblock};
 use ringfort_base::id::{ClusterId, NodeId};
 
 /// The identity of a new journal.
 #[derive(Debug, Clone, Copy)]
-pub struct Birth {
+pub struct JournalIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// 0 for a new node; higher where a loss was accepted.
+    /// The generation is 0 for a new node, and higher after an accepted loss.
     pub generation: u64,
     pub tag: u64,
 }
@@ -26,48 +26,52 @@ pub struct Birth {
 pub type Replay<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
 
 /// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no
-/// journal, creates one from `birth`, or fails with `Corrupt` if that is `None`. After `Corrupt`
+/// journal, creates one with `identity`, or fails with `Corrupt` if that is `None`. After `Corrupt`
 /// nothing was changed.
 pub fn open<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
-    birth: Option<Birth>,
+    identity: Option<JournalIdentity>,
     replay: &mut Replay<'_>,
 ) -> Result<(Log<D>, Report), JournalError> {
     let names = remove_leftovers(&*disk)?;
     if !names.iter().any(|name| name == superblock::NAME) {
-        let birth =
-            birth.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
-        return Ok((create(disk, sizes, birth, &names)?, Report::default()));
+        let identity =
+            identity.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
+        return Ok((create(disk, sizes, identity, &names)?, Report::default()));
     }
+
     // A process killed between a rename and its sync leaves names that a power cut would undo.
     disk.sync_dir()
         .map_err(JournalError::io("syncing the journal's directory"))?;
+
     let file = disk
         .open(superblock::NAME)
         .map_err(JournalError::io("opening the superblock"))?;
     let found = superblock::read(&file)?;
     let superblock = found.superblock;
     let mut report = Report {
-        mended: found.mended.iter().cloned().collect(),
+        repairs: found.repair.iter().cloned().collect(),
         ..Report::default()
     };
+
     let numbers: BTreeSet<u64> = names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
-    let mut scan = Scan {
+    let mut scan = SegmentScan {
         disk: &*disk,
         superblock,
         numbers,
         report: &mut report,
     };
-    let End {
+    let ScanEnd {
         at,
         marked,
         file: last,
         bytes,
     } = scan.run(replay)?;
+
     let renewed = Superblock {
         sequence: superblock.sequence + 1,
         durable_group: at.group - 1,
@@ -75,10 +79,11 @@ pub fn open<D: Disk>(
         ..superblock
     };
     let size = bytes.len() as u64;
-    let owed = Owed {
+    let pending_writes = PendingWrites {
         found: Some(found),
         ..scan.cut(at, bytes)
     };
+
     let mut log = Log {
         disk: Arc::clone(&disk),
         sizes,
@@ -96,12 +101,13 @@ pub fn open<D: Disk>(
         marked,
         unsynced: false,
         rotated: false,
-        owed: Some(owed),
+        pending_writes: Some(pending_writes),
         small_groups: 0,
     };
+
     match log.retry_pending_writes() {
-        // Only after the superblock is renewed, because its older copy may still need these
-        // segments.
+        // Old segments are removed only after the superblock is renewed, because its older copy may
+        // still need them.
         Ok(()) => scan.remove_before(superblock.proven.segment)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
@@ -130,17 +136,19 @@ pub fn examine<D: Disk>(
         .open(superblock::NAME)
         .map_err(|error| JournalError::corrupt(superblock::NAME, error.to_string()))?;
     let superblock::Found {
-        superblock, mended, ..
+        superblock, repair, ..
     } = superblock::read(&file)?;
+
     let mut report = Report {
-        mended: mended.into_iter().collect(),
+        repairs: repair.into_iter().collect(),
         ..Report::default()
     };
     let numbers = names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
-    Scan {
+
+    SegmentScan {
         disk,
         superblock,
         numbers,
@@ -158,6 +166,7 @@ pub fn read_superblock<D: Disk>(disk: &D) -> Result<Option<Superblock>, JournalE
     if !names.iter().any(|name| name == superblock::NAME) {
         return Ok(None);
     }
+
     let file = disk
         .open(superblock::NAME)
         .map_err(JournalError::io("opening the superblock"))?;
@@ -176,6 +185,7 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
         .map_err(JournalError::io("listing the journal"))?
         .into_iter()
         .partition(|name| name.ends_with(".new"));
+
     for name in leftovers {
         disk.remove(&name)
             .map_err(JournalError::io("removing an unfinished file"))?;
@@ -188,7 +198,7 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
 fn create<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
-    birth: Birth,
+    identity: JournalIdentity,
     names: &[String],
 ) -> Result<Log<D>, JournalError> {
     for name in names {
@@ -202,36 +212,40 @@ fn create<D: Disk>(
         disk.remove(name)
             .map_err(JournalError::io("removing an unfinished segment"))?;
     }
-    create_at(disk, sizes, birth, 1)
+
+    create_at(disk, sizes, identity, 1)
 }
 
 /// Creates a journal in an empty directory. Its groups are numbered from `first_group`.
 pub fn create_at<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
-    birth: Birth,
+    identity: JournalIdentity,
     first_group: u64,
 ) -> Result<Log<D>, JournalError> {
     let no_space = |source| JournalError::NoSpace { source };
-    let current = log::prepare(&*disk, birth.tag, 1, sizes.first_segment).map_err(no_space)?;
+    let current = log::prepare(&*disk, identity.tag, 1, sizes.first_segment).map_err(no_space)?;
+
     let chain =
-        ringfort_base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
+        ringfort_base::checksum::sha256_16(&[b"ringfort journal", &identity.tag.to_le_bytes()]);
     let start = Position {
         segment: 1,
         offset: format::SEGMENT_HEADER_BYTES as u64,
         group: first_group,
         chain,
     };
+
     let superblock = Superblock {
         sequence: 1,
-        cluster: birth.cluster,
-        node: birth.node,
-        generation: birth.generation,
-        tag: birth.tag,
+        cluster: identity.cluster,
+        node: identity.node,
+        generation: identity.generation,
+        tag: identity.tag,
         proven: start,
         durable_group: first_group - 1,
         clean: false,
     };
+
     let superblock_file = superblock::create(&*disk, &superblock)?;
     Ok(Log {
         disk,
@@ -245,7 +259,7 @@ pub fn create_at<D: Disk>(
         marked: true,
         unsynced: false,
         rotated: false,
-        owed: None,
+        pending_writes: None,
         small_groups: 0,
     })
 }
@@ -263,14 +277,16 @@ fn load<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalErro
     Ok((file, bytes))
 }
 
-struct Scan<'a, D: Disk> {
+/// Reads the segments from the checkpoint onward.
+struct SegmentScan<'a, D: Disk> {
     disk: &'a D,
     superblock: Superblock,
     numbers: BTreeSet<u64>,
     report: &'a mut Report,
 }
 
-struct End<F> {
+/// Where a scan ended.
+struct ScanEnd<F> {
     at: Position,
     marked: bool,
     file: F,
@@ -278,9 +294,9 @@ struct End<F> {
     bytes: Vec<u8>,
 }
 
-impl<D: Disk> Scan<'_, D> {
+impl<D: Disk> SegmentScan<'_, D> {
     /// Replays from the checkpoint to the end, and checks the end.
-    fn run(&mut self, replay: &mut Replay<'_>) -> Result<End<D::File>, JournalError> {
+    fn run(&mut self, replay: &mut Replay<'_>) -> Result<ScanEnd<D::File>, JournalError> {
         let mut at = self.superblock.proven;
         let mut marked = true;
         loop {
@@ -290,19 +306,21 @@ impl<D: Disk> Scan<'_, D> {
             }
             let (file, bytes) = load(self.disk, &name)?;
             self.check_segment(&name, at.segment, &bytes)?;
-            while let Some(group) = self.expected(&bytes, at) {
-                let behind = Position {
+
+            while let Some(group) = self.expected_group(&bytes, at) {
+                let end = Position {
                     offset: at.offset + group.len as u64,
                     group: at.group + 1,
                     chain: group.chain,
                     segment: at.segment,
                 };
-                replay(&group.records, behind)?;
+                replay(&group.records, end)?;
                 marked = group.header.flags & format::FLAG_MARK != 0;
                 self.report.groups += 1;
                 self.report.records += group.records.len() as u64;
-                at = behind;
+                at = end;
             }
+
             let next = Position {
                 segment: at.segment + 1,
                 offset: format::SEGMENT_HEADER_BYTES as u64,
@@ -314,16 +332,17 @@ impl<D: Disk> Scan<'_, D> {
                     continue;
                 }
                 if self.follows(next)? {
-                    self.report.mended.push(format!(
+                    self.report.repairs.push(format!(
                         "{name} has stray bytes behind its last group; none is missing"
                     ));
                     at = next;
                     continue;
                 }
             }
-            self.judge_end(&name, &bytes, at)?;
+
+            self.check_end(&name, &bytes, at)?;
             self.report.last = at.group - 1;
-            return Ok(End {
+            return Ok(ScanEnd {
                 at,
                 marked,
                 file,
@@ -345,9 +364,9 @@ impl<D: Disk> Scan<'_, D> {
     }
 
     /// The group at `at`, if it is intact and has the expected number and chain.
-    fn expected<'b>(&self, bytes: &'b [u8], at: Position) -> Option<format::Group<'b>> {
-        let here = bytes.get(usize::try_from(at.offset).ok()?..)?;
-        let group = format::decode_group(self.superblock.tag, here)?;
+    fn expected_group<'b>(&self, bytes: &'b [u8], at: Position) -> Option<format::Group<'b>> {
+        let rest = bytes.get(usize::try_from(at.offset).ok()?..)?;
+        let group = format::decode_group(self.superblock.tag, rest)?;
         (group.header.group == at.group && group.header.chain == at.chain).then_some(group)
     }
 
@@ -365,11 +384,11 @@ impl<D: Disk> Scan<'_, D> {
     /// before it.
     fn follows(&self, at: Position) -> Result<bool, JournalError> {
         let (_, bytes) = load(self.disk, &format::segment_name(at.segment))?;
-        Ok(self.expected(&bytes, at).is_some())
+        Ok(self.expected_group(&bytes, at).is_some())
     }
 
     /// Decides whether the lack of a valid group at `at` is an unfinished write or corruption.
-    fn judge_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
+    fn check_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
         let place = format!("{name} at byte {}", at.offset);
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
         let mut later = headers(self.superblock.tag, bytes, start)
@@ -381,10 +400,11 @@ impl<D: Disk> Scan<'_, D> {
             );
             return Err(JournalError::corrupt(place, reason));
         }
+
         for number in self.numbers.range(at.segment + 1..) {
             let (_, bytes) = load(self.disk, &format::segment_name(*number))?;
-            let beyond = *number > at.segment + 1;
-            if beyond
+            let is_past_next = *number > at.segment + 1;
+            if is_past_next
                 || headers(self.superblock.tag, &bytes, 0)
                     .any(|(_, header)| header.group >= at.group)
             {
@@ -395,6 +415,7 @@ impl<D: Disk> Scan<'_, D> {
                 return Err(JournalError::corrupt(place, reason));
             }
         }
+
         if at.group <= self.superblock.durable_group {
             let reason = format!(
                 "it ends before group {}, but group {} was durable: acked records are missing",
@@ -402,13 +423,14 @@ impl<D: Disk> Scan<'_, D> {
             );
             return Err(JournalError::corrupt(place, reason));
         }
+
         if self.report.groups == 0 && !self.superblock.clean && self.ends_before(bytes, start) {
             let reason = "it ends before the checkpoint, as an older copy does: acked records may be missing";
             return Err(JournalError::corrupt(place, reason));
         }
 
-        let here = bytes.get(start..).unwrap_or_default();
-        match format::decode_header(self.superblock.tag, here) {
+        let rest = bytes.get(start..).unwrap_or_default();
+        match format::decode_header(self.superblock.tag, rest) {
             // A valid header with the wrong number or chain was not written after the preceding
             // group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
@@ -432,7 +454,7 @@ impl<D: Disk> Scan<'_, D> {
     }
 
     /// Plans the repair of the last segment: zero the unfinished group and rewrite the rest.
-    fn cut(&mut self, at: Position, mut bytes: Vec<u8>) -> Owed {
+    fn cut(&mut self, at: Position, mut bytes: Vec<u8>) -> PendingWrites {
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
         let tail = bytes.get(start..).unwrap_or_default();
         let unfinished = format::written_len(tail) as u64;
@@ -445,9 +467,10 @@ impl<D: Disk> Scan<'_, D> {
                 records,
             });
         }
+
         // After a failed fsync the page cache may hold data that never reached the disk.
         bytes.truncate(if self.superblock.clean { 0 } else { start });
-        Owed {
+        PendingWrites {
             cut_to: at.offset + unfinished,
             rewrite: bytes,
             found: None,
@@ -459,11 +482,12 @@ impl<D: Disk> Scan<'_, D> {
         if !self.numbers.contains(&number) {
             return Ok(None);
         }
+
         let name = format::segment_name(number);
         let (file, bytes) = load(self.disk, &name)?;
-        let whole = self.check_segment(&name, number, &bytes).is_ok()
+        let is_intact = self.check_segment(&name, number, &bytes).is_ok()
             && is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64);
-        if whole {
+        if is_intact {
             let size = bytes.len() as u64;
             return Ok(Some(Segment {
                 number,
@@ -472,7 +496,8 @@ impl<D: Disk> Scan<'_, D> {
                 file,
             }));
         }
-        self.report.mended.push(format!(
+
+        self.report.repairs.push(format!(
             "the prepared segment {name} was damaged before its use; it is made again"
         ));
         self.disk

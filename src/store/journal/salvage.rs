@@ -14,7 +14,7 @@ type Groups = BTreeMap<u64, Vec<Vec<u8>>>;
 
 #[derive(Debug)]
 pub struct Salvage {
-    /// `None` if both copies are damaged.
+    /// The superblock, or `None` if both copies are damaged.
     pub superblock: Option<Superblock>,
     /// The records of every intact group, by group number.
     pub groups: Groups,
@@ -44,7 +44,7 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
         .list()
         .map_err(io())?
         .iter()
-        .filter_map(|it| format::parse_segment_name(it))
+        .filter_map(|name| format::parse_segment_name(name))
         .collect();
     for number in numbers {
         let file = disk.open(&format::segment_name(number)).map_err(io())?;
@@ -78,41 +78,41 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
 }
 
 fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Groups) {
-    // Where the previous group ends.
-    let mut expected = format::SEGMENT_HEADER_BYTES;
+    let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (at, header) in recovery::headers(tag, bytes, 0) {
-        // The group before this one has lost its header. If more are missing, their records cannot
-        // be told apart.
-        let body = bytes.get(expected + format::GROUP_HEADER_BYTES..at);
-        if let Some(body) =
-            body.filter(|_| header.group > 1 && !groups.contains_key(&(header.group - 1)))
+        // Bytes between two groups are the body of a group that has lost its header. If several
+        // groups are missing, their records cannot be distinguished.
+        if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..at)
+            && header.group > 1
+            && !groups.contains_key(&(header.group - 1))
         {
             remnants
                 .entry(header.group - 1)
                 .or_insert_with(|| records_in(body));
         }
 
-        let here = bytes.get(at..).unwrap_or_default();
+        let rest = bytes.get(at..).unwrap_or_default();
         let len = format::group_bytes(header.body_len as usize);
-        if let Some(group) = format::decode_group(tag, here) {
+        if let Some(group) = format::decode_group(tag, rest) {
             groups.insert(
                 header.group,
                 group.records.iter().map(|record| record.to_vec()).collect(),
             );
         } else {
-            let body = here
-                .get(format::GROUP_HEADER_BYTES..len.min(here.len()))
+            let body = rest
+                .get(format::GROUP_HEADER_BYTES..len.min(rest.len()))
                 .unwrap_or_default();
             let mut records = records_in(body);
             records.resize(header.records as usize, Vec::new());
             remnants.insert(header.group, records);
         }
-        expected = at + len;
+        previous_end = at + len;
     }
 }
 
-/// Splits an unverified body into records. What cannot be split is one empty record.
+/// Splits an unverified body into records. A remainder that cannot be split becomes one empty
+/// record.
 fn records_in(mut body: &[u8]) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
     while let Some((len, rest)) = body.split_first_chunk::<{ format::RECORD_HEADER_BYTES }>() {
@@ -131,13 +131,14 @@ fn size_of_segment(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
-/// The tag in the header of the segment's first group if that is intact, or else in the segment's
-/// own header. A wrong one only finds nothing.
+/// Returns the tag in the header of the segment's first group if that is intact, or else the one in
+/// the segment's own header. A wrong tag is harmless, because no group matches it.
 fn tag_of(bytes: &[u8]) -> Option<u64> {
     let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
 
-    let of_group = u64_at(format::SEGMENT_HEADER_BYTES + 40)
-        .filter(|tag| format::decode_header(*tag, first_group).is_some());
-    of_group.or_else(|| u64_at(8))
+    match u64_at(format::SEGMENT_HEADER_BYTES + 40) {
+        Some(tag) if format::decode_header(tag, first_group).is_some() => Some(tag),
+        Some(_) | None => u64_at(8),
+    }
 }

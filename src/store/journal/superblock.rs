@@ -24,13 +24,13 @@ const MAGIC: &[u8; 8] = b"RFSUPR01";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superblock {
-    /// Counts the writes, to identify the newer slot.
+    /// Counts the writes, which identifies the newer slot.
     pub sequence: u64,
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Raised whenever a loss was accepted.
+    /// The generation rises whenever a loss is accepted.
     pub generation: u64,
-    /// Random; in every segment and group of this journal.
+    /// A random number that every segment and group of this journal carries.
     pub tag: u64,
     /// The checkpoint. Replay starts here, because everything before it is durable in the index.
     pub proven: Position,
@@ -108,11 +108,12 @@ fn write_slot<F: DiskFile>(
     superblock: &Superblock,
 ) -> Result<(), JournalError> {
     disk::write_all_at(file, &superblock.encode(), slot * SLOT_BYTES as u64)
-        .map_err(log::refused_or_poisoned)?;
+        .map_err(log::classify_write_error)?;
     file.sync_data()
         .map_err(|source| JournalError::Poisoned { source })
 }
 
+/// The superblock as it was read from its file.
 #[derive(Debug)]
 pub struct Found {
     /// The newer of the two contents.
@@ -120,7 +121,7 @@ pub struct Found {
     /// The slot that holds it, 0 or 1.
     slot: u64,
     /// Describes what is wrong with the other slot.
-    pub mended: Option<String>,
+    pub repair: Option<String>,
 }
 
 /// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the
@@ -135,6 +136,7 @@ pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
             format!("it has {len} bytes instead of {}", 2 * SLOT_BYTES),
         ));
     }
+
     let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES)
         .map_err(JournalError::io("reading the superblock"))?;
     let (first, second) = bytes.split_at(SLOT_BYTES);
@@ -146,9 +148,10 @@ pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
         (None, Some(one)) => (one, 1, Some("first copy was damaged")),
         (None, None) => return Err(JournalError::corrupt(NAME, "both copies are damaged")),
     };
+
     Ok(Found {
         superblock,
         slot,
-        mended: wrong.map(|wrong| format!("the superblock's {wrong}; it is renewed")),
+        repair: wrong.map(|wrong| format!("the superblock's {wrong}; it is renewed")),
     })
 }

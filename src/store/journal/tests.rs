@@ -9,7 +9,7 @@ mod memory_disk;
 use std::sync::Arc;
 
 use crate::journal::log::Log;
-use crate::journal::recovery::Birth;
+use crate::journal::recovery::JournalIdentity;
 use crate::journal::tests::memory_disk::MemoryDisk;
 use crate::journal::{JournalError, Report, Sizes, format, recovery, writer};
 use ringfort_base::id::{ClusterId, NodeId};
@@ -35,8 +35,8 @@ impl Opened {
     }
 }
 
-fn birth(tag: u64) -> Birth {
-    Birth {
+fn birth(tag: u64) -> JournalIdentity {
+    JournalIdentity {
         cluster: ClusterId(7),
         node: NodeId(9),
         generation: 0,
@@ -97,11 +97,11 @@ fn after_a_storm_a_lone_writer_soon_waits_for_nobody() {
     let mut writers = 64;
     let mut groups = 0;
     while writers > 1 {
-        writers = writer::threads::still_writing(writers, 1);
+        writers = writer::threads::estimate_writers(writers, 1);
         groups += 1;
         assert!(groups < 100, "it waits for {writers} for ever");
     }
-    assert_eq!(writer::threads::still_writing(8, 64), 64);
+    assert_eq!(writer::threads::estimate_writers(8, 64), 64);
 }
 
 #[test]

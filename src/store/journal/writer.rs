@@ -1,5 +1,5 @@
-//! The journal as its writers see it: a bounded queue of records, each with an ack. `threads`
-//! writes them.
+//! The journal's interface for writers: a bounded queue of records, each with an ack. The module
+//! `threads` writes the records to disk.
 
 pub(super) mod threads;
 
@@ -28,15 +28,16 @@ type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long the journal must be idle before a mark is written after the last group.
 pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
-/// The least time between two marks. One after each write would double what a quiet site writes.
-const JOURNAL_MARKS_APART: Duration = Duration::from_secs(1);
+/// The minimum interval between two marks. A mark after each write would double the writes of a
+/// quiet site.
+const JOURNAL_MARK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The bytes of a record. The overlay, the cache and the index's memtable share them with the
 /// journal.
 pub type RecordBytes = byteview::ByteView;
 
 thread_local! {
-    /// See [`Journal::together`].
+    /// Whether this thread is inside [`Journal::together`], which defers waking the writer.
     static IS_GATHERING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -60,15 +61,15 @@ pub enum NotSubmitted {
     /// The record exceeds the size of a group or of a segment.
     #[error("the record has {len} bytes, more than this journal takes")]
     TooLarge { len: usize },
-    /// Closing or poisoned.
+    /// The journal is closing or poisoned.
     #[error("the journal is closed")]
     Closed,
 }
 
 /// Receives each durable group in order. It runs on the writer's thread and must be fast.
 pub trait Follower: Send + 'static {
-    /// `last` is the sequence of the last record, and `behind` is the position after the group.
-    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position);
+    /// `last` is the sequence of the last record, and `end` is the position after the group.
+    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position);
     /// These records, ending at `last`, will never be durable. Anything built on them must be
     /// discarded.
     fn refused(&mut self, records: &[RecordBytes], last: Sequence);
@@ -83,7 +84,7 @@ pub struct Stats {
     pub bytes: AtomicU64,
     /// Nanoseconds spent in write and sync.
     pub busy_ns: AtomicU64,
-    /// Groups by how long they took, see `sync_bucket`.
+    /// A histogram of the groups' durations, indexed by `sync_bucket`.
     pub took: [AtomicU64; SYNC_BUCKETS],
     /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has
     /// none.
@@ -101,12 +102,13 @@ struct Queue<F> {
     bytes: usize,
     next_sequence: Sequence,
     /// The writer sleeps until this many records wait.
-    wanted: usize,
+    wake_threshold: usize,
+    /// A checkpoint from [`Journal::prove`] that the writer has yet to record.
     proven: Option<Position>,
     /// Pending [`Journal::reserve`] requests, each with its record size.
-    room: Vec<(usize, oneshot::Sender<bool>)>,
+    reservations: Vec<(usize, oneshot::Sender<bool>)>,
     prepared: Option<Segment<F>>,
-    /// The other thread is creating a segment, so the writer must not create the same one.
+    /// The segment thread is creating a segment, so the writer must not create the same one.
     preparing: bool,
     /// The id and the deadline of each [`Journal::pause`].
     pauses: Vec<(u64, Instant)>,
@@ -128,7 +130,7 @@ impl<F> Shared<F> {
     }
 
     fn wake_if_enough(&self, queue: MutexGuard<'_, Queue<F>>) {
-        let enough = queue.waiting.len() >= queue.wanted;
+        let enough = queue.waiting.len() >= queue.wake_threshold;
         drop(queue);
         if enough {
             self.wake.notify_one();
@@ -140,7 +142,7 @@ impl<F> Shared<F> {
     fn abandon(&self) -> VecDeque<Pending> {
         let mut queue = self.lock();
         queue.closed = true;
-        queue.room.clear();
+        queue.reservations.clear();
         std::mem::take(&mut queue.waiting)
     }
 }
@@ -153,7 +155,7 @@ pub struct Journal<D: Disk> {
     writer: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
-/// Exits the process. Tests record the call instead.
+/// Handles a failure of the journal by exiting the process. Tests record the call instead.
 pub type OnPoison = Box<dyn FnOnce(&JournalError) + Send>;
 
 impl<D: Disk> Journal<D> {
@@ -168,9 +170,9 @@ impl<D: Disk> Journal<D> {
                 waiting: VecDeque::new(),
                 bytes: 0,
                 next_sequence: 1,
-                wanted: 1,
+                wake_threshold: 1,
                 proven: None,
-                room: Vec::new(),
+                reservations: Vec::new(),
                 prepared: None,
                 preparing: false,
                 pauses: Vec::new(),
@@ -182,6 +184,7 @@ impl<D: Disk> Journal<D> {
             needed: Needed::new(&log.needed()),
             stats: Stats::default(),
         });
+
         let record_bytes_max = log.record_bytes_max().min(MERGED_BYTES_MAX);
         let writer = threads::spawn(name, log, &shared, follower, on_poison)?;
         Ok(Self {
@@ -209,6 +212,7 @@ impl<D: Disk> Journal<D> {
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
             return Err(NotSubmitted::TooLarge { len });
         }
+
         let mut queue = self.shared.lock();
         let bytes = lengths.iter().sum::<usize>();
         if queue.closed {
@@ -217,20 +221,23 @@ impl<D: Disk> Journal<D> {
         if queue.bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
             return Err(NotSubmitted::Busy);
         }
+
         queue.bytes += bytes;
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
-        records
-            .into_iter()
-            .for_each(|(record, ack)| queue.waiting.push_back(Pending { record, ack }));
+        for (record, ack) in records {
+            queue.waiting.push_back(Pending { record, ack });
+        }
+
         if !IS_GATHERING.get() {
             self.shared.wake_if_enough(queue);
         }
         Ok(sequence)
     }
 
-    /// Wakes the writer once for all that `submit` queues. It would otherwise sync the first record
-    /// of a message alone. `submit` must use no other journal, and wait for none.
+    /// Runs `submit` and then wakes the writer once for all queued records. The writer would
+    /// otherwise sync the first record of a message alone. `submit` must not use another journal,
+    /// and must not wait for any journal.
     pub fn together<T>(&self, submit: impl FnOnce() -> T) -> T {
         IS_GATHERING.set(true);
         let done = panic::catch_unwind(AssertUnwindSafe(submit));
@@ -280,17 +287,17 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
-    /// requests share the answer for the largest. If the journal closes, the sender is dropped.
+    /// requests share the result for the largest. If the journal closes, the sender is dropped.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let mut queue = self.shared.lock();
         if !queue.closed {
-            queue.room.push((len, tell));
+            queue.reservations.push((len, sender));
         }
         drop(queue);
         self.shared.wake.notify_one();
-        told
+        receiver
     }
 
     pub fn stats(&self) -> &Stats {

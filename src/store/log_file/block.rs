@@ -2,8 +2,8 @@
 //! 64 bytes each with their own checksum, and can always be rebuilt from the lines.
 //!
 //! ```text
-//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64 │ marks u128 │ 0 ×4 │ crc32c
-//! u32
+//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64
+//! │ marks u128 │ 0 ×4 │ crc32c u32
 //! ```
 
 use crate::log_file::Mark;
@@ -16,11 +16,11 @@ const BODY_BYTES: usize = ENTRY_BYTES - 4;
 /// A run of whole lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Block {
-    /// Relative to its segment.
+    /// The offset within the segment.
     pub offset: u32,
     pub bytes: u32,
     pub lines: u32,
-    /// A bit for each level that is in it.
+    /// One bit for each level that occurs in the block.
     pub levels: u8,
     pub stamp_min: u64,
     pub stamp_max: u64,
@@ -82,24 +82,25 @@ impl Block {
         if checksum::crc32c(&[body]).to_le_bytes() != crc {
             return None;
         }
-        let four = |from: usize| {
+
+        let u32_at = |from: usize| {
             Some(u32::from_le_bytes(
                 body.get(from..from + 4)?.try_into().ok()?,
             ))
         };
-        let eight = |from: usize| {
+        let u64_at = |from: usize| {
             Some(u64::from_le_bytes(
                 body.get(from..from + 8)?.try_into().ok()?,
             ))
         };
         let marks = u128::from_le_bytes(body.get(40..56)?.try_into().ok()?);
         Some(Self {
-            offset: four(0)?,
-            bytes: four(4)?,
-            lines: four(8)?,
+            offset: u32_at(0)?,
+            bytes: u32_at(4)?,
+            lines: u32_at(8)?,
             levels: *body.get(12)?,
-            stamp_min: eight(24)?,
-            stamp_max: eight(32)?,
+            stamp_min: u64_at(24)?,
+            stamp_max: u64_at(32)?,
             marks,
         })
     }
@@ -111,14 +112,13 @@ pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut end = 0;
     for entry in bytes.as_chunks::<ENTRY_BYTES>().0 {
-        let Some(block) =
-            Block::decode(entry).filter(|block| block.offset == end && block.bytes > 0)
-        else {
+        let Some(block) = Block::decode(entry) else {
             break;
         };
-        if u64::from(block.end()) > segment_bytes {
+        if block.offset != end || block.bytes == 0 || u64::from(block.end()) > segment_bytes {
             break;
         }
+
         end = block.end();
         blocks.push(block);
     }

@@ -30,12 +30,12 @@ pub enum ReadFrom {
 
 /// The filter and limits of a page. The default matches everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Want {
+pub struct PageQuery {
     /// The lowest stamp, inclusive.
     pub since: u64,
     /// The highest stamp, inclusive.
     pub until: u64,
-    /// Inclusive.
+    /// The highest level, inclusive.
     pub level_max: u8,
     /// Bits that a line must all have.
     pub marks: u128,
@@ -46,7 +46,7 @@ pub struct Want {
     pub deadline: Option<Instant>,
 }
 
-impl Default for Want {
+impl Default for PageQuery {
     fn default() -> Self {
         Self {
             since: 0,
@@ -89,7 +89,7 @@ pub struct Line {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Page {
-    /// In the order that was asked for.
+    /// The lines are in the requested order.
     pub lines: Vec<Line>,
     /// The position of the next page in the same direction.
     pub next: u64,
@@ -106,14 +106,12 @@ pub struct Page {
 
 impl Page {
     /// Merges `lines` into the page and keeps those with the highest stamps.
-    fn keep_highest(&mut self, mut lines: Vec<Line>, want: &Want) {
+    fn keep_highest(&mut self, mut lines: Vec<Line>, query: &PageQuery) {
         lines.append(&mut self.lines);
         lines.sort_by_key(|line| line.mark.stamp);
         self.bytes = 0;
-        while !self.is_full(&Want {
-            deadline: None,
-            ..*want
-        }) && let Some(line) = lines.pop()
+        while !self.is_full(query)
+            && let Some(line) = lines.pop()
         {
             self.bytes += line.bytes.len();
             self.reached = line.mark.stamp;
@@ -121,14 +119,17 @@ impl Page {
         }
     }
 
-    fn is_full(&self, want: &Want) -> bool {
-        let late = || {
-            want.deadline
+    fn is_full(&self, query: &PageQuery) -> bool {
+        self.lines.len() >= query.lines_max
+            || (!self.lines.is_empty() && self.bytes >= query.bytes_max)
+    }
+
+    /// Whether the page is full or the deadline has passed.
+    fn must_end(&self, query: &PageQuery) -> bool {
+        self.is_full(query)
+            || query
+                .deadline
                 .is_some_and(|deadline| time::mono() >= deadline)
-        };
-        self.lines.len() >= want.lines_max
-            || (!self.lines.is_empty() && self.bytes >= want.bytes_max)
-            || late()
     }
 }
 
@@ -138,11 +139,17 @@ impl Reader {
         Self { dir, read }
     }
 
-    pub fn page(&self, place: ReadFrom, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
+    pub fn page(
+        &self,
+        start: ReadFrom,
+        query: &PageQuery,
+        filter: &dyn LineFilter,
+    ) -> io::Result<Page> {
         let bases = bases(&self.dir)?;
         let first = bases.first().copied().unwrap_or_default();
         let mut page = Page::default();
-        match place {
+
+        match start {
             ReadFrom::From(from) => {
                 page.missed = from < first;
                 page.next = from.max(first);
@@ -151,7 +158,7 @@ impl Reader {
                     .partition_point(|base| *base <= from)
                     .saturating_sub(1);
                 for base in bases.get(begin..).unwrap_or_default() {
-                    if !self.forward(*base, want, sieve, &mut page)? {
+                    if !self.scan_forward(*base, query, filter, &mut page)? {
                         return Ok(page);
                     }
                 }
@@ -160,55 +167,52 @@ impl Reader {
                 page.missed = before < first;
                 page.next = before;
                 for base in bases.iter().rev().filter(|base| **base < before) {
-                    if !self.backward(*base, want, sieve, &mut page)? {
+                    if !self.scan_backward(*base, query, filter, &mut page)? {
                         return Ok(page);
                     }
                 }
             }
         }
+
         page.ended = true;
         Ok(page)
     }
 
-    /// The lines with the highest stamps. After a clock went back, those are not the last ones in
-    /// the log, and a caller who goes on below [`Page::reached`] would skip them.
-    pub fn newest(&self, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
-        let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
+    /// Returns the lines with the highest stamps. After a clock went back, those are not the last
+    /// ones in the log, and a caller that continues below [`Page::reached`] would skip them.
+    pub fn newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
+        let mut page = self.page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut before = page.next;
         let mut ended = page.ended;
+
         // A page that only ran out of time keeps its position.
-        while !ended
-            && page.is_full(&Want {
-                deadline: None,
-                ..*want
-            })
-        {
+        while !ended && page.is_full(query) {
             let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else {
                 break;
             };
             page.reached = lowest;
-            // In a log that is in order, the index answers this.
-            let higher = Want {
+            // If the log is in order, the index rules out the indexed blocks without reading them.
+            let higher = PageQuery {
                 since: lowest.saturating_add(1),
-                ..*want
+                ..*query
             };
-            let more = self.page(ReadFrom::Before(before), &higher, sieve)?;
+            let more = self.page(ReadFrom::Before(before), &higher, filter)?;
             if more.lines.is_empty() {
                 break;
             }
             (before, ended) = (more.next, more.ended);
-            page.keep_highest(more.lines, want);
+            page.keep_highest(more.lines, query);
         }
         Ok(page)
     }
 
     /// The last lines, oldest first.
     pub fn tail(&self, lines_max: usize) -> io::Result<Vec<Line>> {
-        let want = Want {
+        let query = PageQuery {
             lines_max,
-            ..Want::default()
+            ..PageQuery::default()
         };
-        let mut page = self.page(ReadFrom::Before(u64::MAX), &want, &Everything)?;
+        let mut page = self.page(ReadFrom::Before(u64::MAX), &query, &Everything)?;
         page.lines.reverse();
         Ok(page.lines)
     }
@@ -234,11 +238,11 @@ impl Reader {
     }
 
     /// Scans a segment. Returns whether to continue with the next.
-    fn forward(
+    fn scan_forward(
         &self,
         base: u64,
-        want: &Want,
-        sieve: &dyn LineFilter,
+        query: &PageQuery,
+        filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
         let Some((log, blocks)) = self.segment(base)? else {
@@ -248,36 +252,35 @@ impl Reader {
             if base + u64::from(block.end()) <= page.next {
                 continue;
             }
-            if page.is_full(want) {
+            if page.must_end(query) {
                 return Ok(false);
             }
-            if let Some(bytes) = self.read_block(&log, &block, want, sieve)? {
+            if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
                 for (at, line) in lines(base + u64::from(block.offset), &bytes) {
                     if at < page.next {
                         continue;
                     }
-                    if page.is_full(want) {
+                    if page.must_end(query) {
                         return Ok(false);
                     }
-                    self.take(at, line, want, sieve, page);
+                    self.take(at, line, query, filter, page);
                     page.next = at + line.len() as u64 + 1;
                 }
             }
-            page.reached = if block.stamp_max > 0 {
-                block.stamp_max
-            } else {
-                page.reached
-            };
+
+            if block.stamp_max > 0 {
+                page.reached = block.stamp_max;
+            }
             page.next = base + u64::from(block.end());
         }
         Ok(true)
     }
 
-    fn backward(
+    fn scan_backward(
         &self,
         base: u64,
-        want: &Want,
-        sieve: &dyn LineFilter,
+        query: &PageQuery,
+        filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
         let Some((log, blocks)) = self.segment(base)? else {
@@ -287,28 +290,27 @@ impl Reader {
             if base + u64::from(block.offset) >= page.next {
                 continue;
             }
-            if page.is_full(want) {
+            if page.must_end(query) {
                 return Ok(false);
             }
-            if let Some(bytes) = self.read_block(&log, &block, want, sieve)? {
+            if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
                 let found: Vec<(u64, &[u8])> =
                     lines(base + u64::from(block.offset), &bytes).collect();
                 for (at, line) in found.into_iter().rev() {
                     if at >= page.next {
                         continue;
                     }
-                    if page.is_full(want) {
+                    if page.must_end(query) {
                         return Ok(false);
                     }
-                    self.take(at, line, want, sieve, page);
+                    self.take(at, line, query, filter, page);
                     page.next = at;
                 }
             }
-            page.reached = if block.stamp_min < u64::MAX {
-                block.stamp_min
-            } else {
-                page.reached
-            };
+
+            if block.stamp_min < u64::MAX {
+                page.reached = block.stamp_min;
+            }
             page.next = base + u64::from(block.offset);
         }
         Ok(true)
@@ -318,18 +320,19 @@ impl Reader {
         &self,
         position: u64,
         line: &[u8],
-        want: &Want,
-        sieve: &dyn LineFilter,
+        query: &PageQuery,
+        filter: &dyn LineFilter,
         page: &mut Page,
     ) {
         let Some(mark) = (self.read)(line) else {
             page.damaged += 1;
             return;
         };
-        let wanted = (want.since..=want.until).contains(&mark.stamp)
-            && mark.level <= want.level_max
-            && mark.marks & want.marks == want.marks;
-        if wanted && sieve.takes(line) {
+
+        let is_match = (query.since..=query.until).contains(&mark.stamp)
+            && mark.level <= query.level_max
+            && mark.marks & query.marks == query.marks;
+        if is_match && filter.takes(line) {
             page.bytes += line.len();
             page.lines.push(Line {
                 position,
@@ -347,7 +350,7 @@ impl Reader {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let blocks = known_or_found(&self.dir, base, &log)?;
+        let blocks = block_bounds(&self.dir, base, &log)?;
         Ok(Some((log, blocks)))
     }
 
@@ -356,28 +359,32 @@ impl Reader {
         &self,
         log: &File,
         block: &Block,
-        want: &Want,
-        sieve: &dyn LineFilter,
+        query: &PageQuery,
+        filter: &dyn LineFilter,
     ) -> io::Result<Option<Vec<u8>>> {
         // A block that is not indexed has `lines == 0` and must be read.
-        if block.lines > 0 && !may_hold(block, want) {
+        if block.lines > 0 && !may_match(block, query) {
             return Ok(None);
         }
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
-        Ok(sieve.may_be_in(&bytes).then_some(bytes))
+        Ok(filter.may_be_in(&bytes).then_some(bytes))
     }
 }
 
-fn may_hold(block: &Block, want: &Want) -> bool {
-    let levels = match want.level_max {
+fn may_match(block: &Block, query: &PageQuery) -> bool {
+    // A block with only damaged lines has no level. It is read so that they are counted.
+    if block.levels == 0 {
+        return true;
+    }
+
+    let levels = match query.level_max {
         7.. => u8::MAX,
         level_max => (block::level_bit(level_max) << 1).wrapping_sub(1),
     };
-    // A block with only damaged lines has no level. It is read so that they are counted.
-    let level = block.levels & levels != 0 || block.levels == 0;
-    let time =
-        block.levels == 0 || (block.stamp_min <= want.until && block.stamp_max >= want.since);
-    level && time && (block.marks & want.marks == want.marks || block.levels == 0)
+    let has_level = block.levels & levels != 0;
+    let overlaps_in_time = block.stamp_min <= query.until && block.stamp_max >= query.since;
+    let has_marks = block.marks & query.marks == query.marks;
+    has_level && overlaps_in_time && has_marks
 }
 
 /// Splits bytes into lines with their positions.
@@ -425,10 +432,11 @@ pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
 
 /// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an
 /// offset and a size.
-fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
+fn block_bounds(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     // Read the log's size first, because the index is written after the log.
     let size = log.size()?;
     let mut blocks = known_blocks(dir, base, size);
+
     let mut at = blocks.last().map_or(0, Block::end);
     while let Some(bytes) = next_block(log, at, size)? {
         blocks.push(Block {
@@ -440,13 +448,15 @@ fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     Ok(blocks)
 }
 
-/// Like `known_or_found`, but also summarizes the blocks that are not indexed.
+/// Like `block_bounds`, but also summarizes the blocks that are not indexed.
 pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<Vec<Block>> {
-    let mut blocks = known_or_found(dir, base, log)?;
+    let mut blocks = block_bounds(dir, base, log)?;
     for block in blocks.iter_mut().filter(|block| block.lines == 0) {
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
         let mut whole = Block::at(block.offset);
-        lines(0, &bytes).for_each(|(_, line)| whole.add(line.len() + 1, read(line).as_ref()));
+        for (_, line) in lines(0, &bytes) {
+            whole.add(line.len() + 1, read(line).as_ref());
+        }
         // A damaged run has no final newline, so the sum above is one byte too large.
         whole.bytes = block.bytes;
         *block = whole;
@@ -459,20 +469,22 @@ pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<V
 fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
     let left = usize::try_from(size.saturating_sub(u64::from(at))).unwrap_or(usize::MAX);
     let mut bytes = vec![0; left.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
+
     let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+    while let Some(rest) = bytes.get_mut(filled..)
+        && !rest.is_empty()
+    {
         match log.read_at(rest, u64::from(at) + filled as u64)? {
             0 => break,
             read => filled += read,
         }
     }
     bytes.truncate(filled);
-    let whole = bytes
-        .iter()
-        .rposition(|byte| *byte == b'\n')
-        .map(|last| last + 1);
-    let found = whole.or_else(|| (filled > LOG_LINE_BYTES_MAX).then_some(filled));
-    Ok(found
-        .and_then(|bytes| u32::try_from(bytes).ok())
-        .filter(|bytes| *bytes > 0))
+
+    let block_bytes = match bytes.iter().rposition(|byte| *byte == b'\n') {
+        Some(last_newline) => last_newline + 1,
+        None if filled > LOG_LINE_BYTES_MAX => filled,
+        None => return Ok(None),
+    };
+    Ok(u32::try_from(block_bytes).ok())
 }

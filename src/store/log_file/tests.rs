@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use super::read::{Everything, LineFilter, Page, ReadFrom, Reader, Want};
+use super::read::{Everything, LineFilter, Page, PageQuery, ReadFrom, Reader};
 use super::{Bounds, Mark, Writer, read};
 use ringfort_base::time;
 
@@ -63,7 +63,7 @@ fn stamps(page: &Page) -> Vec<u64> {
     page.lines.iter().map(|line| line.mark.stamp).collect()
 }
 
-fn all(reader: &Reader, want: &Want, forward: bool) -> Vec<u64> {
+fn all(reader: &Reader, want: &PageQuery, forward: bool) -> Vec<u64> {
     let mut found = Vec::new();
     let mut at = if forward {
         ReadFrom::From(0)
@@ -88,9 +88,9 @@ fn all(reader: &Reader, want: &Want, forward: bool) -> Vec<u64> {
 fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
     let dir = tempfile::tempdir().unwrap();
     let writer = filled(dir.path(), 5000);
-    let want = Want {
+    let want = PageQuery {
         lines_max: 37,
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(
         all(&writer.reader(), &want, true),
@@ -100,9 +100,9 @@ fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
         all(&writer.reader(), &want, false),
         (1..=5000).rev().collect::<Vec<_>>()
     );
-    let small = Want {
+    let small = PageQuery {
         bytes_max: 1,
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(
         stamps(
@@ -124,28 +124,28 @@ fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
 fn time_level_and_marks_select_lines() {
     let dir = tempfile::tempdir().unwrap();
     let reader = filled(dir.path(), 5000).reader();
-    let range = Want {
+    let range = PageQuery {
         since: 700,
         until: 720,
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(all(&reader, &range, true), (700..=720).collect::<Vec<_>>());
-    let errors = Want {
+    let errors = PageQuery {
         level_max: 0,
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(all(&reader, &errors, false), [5000, 4000, 3000, 2000, 1000]);
-    let marked = Want {
+    let marked = PageQuery {
         marks: 1 << 3,
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(
         all(&reader, &marked, true),
         (1500..2000).collect::<Vec<_>>()
     );
-    let none = Want {
+    let none = PageQuery {
         marks: (1 << 3) | (1 << 4),
-        ..Want::default()
+        ..PageQuery::default()
     };
     assert_eq!(all(&reader, &none, true), Vec::<u64>::new());
 }
@@ -163,14 +163,14 @@ fn a_log_that_is_full_forgets_its_oldest_segment_and_says_so() {
     writer.flush().unwrap();
     let page = writer
         .reader()
-        .page(ReadFrom::From(0), &Want::default(), &Everything)
+        .page(ReadFrom::From(0), &PageQuery::default(), &Everything)
         .unwrap();
     assert!(
         page.missed && page.lines[0].mark.stamp > 100,
         "{}",
         page.lines[0].mark.stamp
     );
-    let kept = all(&writer.reader(), &Want::default(), true);
+    let kept = all(&writer.reader(), &PageQuery::default(), true);
     assert_eq!(kept, (kept[0]..60_000).collect::<Vec<_>>());
     assert!(writer.reader().bytes().unwrap() > BOUNDS.total_bytes / 2);
 }
@@ -191,7 +191,7 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
         .unwrap();
     let seen = all(
         &Reader::new(dir.path().to_owned(), read_mark),
-        &Want::default(),
+        &PageQuery::default(),
         true,
     );
     assert_eq!(
@@ -203,7 +203,7 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
     assert!(append(&mut writer, 13, 2, 0) > at);
     writer.flush().unwrap();
     assert_eq!(
-        all(&writer.reader(), &Want::default(), true).split_off(10),
+        all(&writer.reader(), &PageQuery::default(), true).split_off(10),
         [11, 13]
     );
 }
@@ -223,10 +223,10 @@ fn damaged_lines_are_counted_and_skipped() {
             fs::remove_file(dir.path().join("00000000000000000000.idx")).unwrap();
         }
         let writer = Writer::open(dir.path(), BOUNDS, read_mark).unwrap();
-        let page = Want {
+        let page = PageQuery {
             lines_max: usize::MAX,
             bytes_max: usize::MAX,
-            ..Want::default()
+            ..PageQuery::default()
         };
         let page = writer
             .reader()
@@ -258,9 +258,9 @@ fn an_index_that_is_missing_or_damaged_is_made_anew() {
     let mut bytes = fs::read(index(bases[1])).unwrap();
     bytes[70] ^= 1;
     fs::write(index(bases[1]), bytes).unwrap();
-    let want = Want {
+    let want = PageQuery {
         level_max: 0,
-        ..Want::default()
+        ..PageQuery::default()
     };
     let errors: Vec<u64> = (1..=12).map(|n| n * 1000).collect();
     assert_eq!(
@@ -288,7 +288,7 @@ fn a_line_that_is_no_line_is_refused() {
     for bad in [b"".as_slice(), b"a\nb", &long] {
         assert!(writer.append(&Mark::default(), bad).is_err());
     }
-    assert_eq!(all(&writer.reader(), &Want::default(), true), [1]);
+    assert_eq!(all(&writer.reader(), &PageQuery::default(), true), [1]);
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn who_follows_gets_each_line_once_while_another_appends() {
             writer.flush().unwrap();
             let page = writer
                 .reader()
-                .page(ReadFrom::From(next), &Want::default(), &Everything)
+                .page(ReadFrom::From(next), &PageQuery::default(), &Everything)
                 .unwrap();
             assert!(page.ended);
             seen.extend(stamps(&page));
@@ -326,17 +326,17 @@ fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
     }
     let dir = tempfile::tempdir().unwrap();
     let reader = filled(dir.path(), 12_000).reader();
-    let late = Want {
+    let late = PageQuery {
         deadline: Some(time::mono()),
-        ..Want::default()
+        ..PageQuery::default()
     };
     let page = reader
         .page(ReadFrom::Before(u64::MAX), &late, &Never)
         .unwrap();
     assert!(!page.ended && page.lines.is_empty());
-    let far = Want {
+    let far = PageQuery {
         deadline: Some(time::mono() + Duration::from_secs(60)),
-        ..Want::default()
+        ..PageQuery::default()
     };
     let page = reader
         .page(ReadFrom::Before(page.next), &far, &Never)

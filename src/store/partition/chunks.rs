@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::index::chunks::collect::{Collection, DiskSpace, Step};
+use crate::index::chunks::collect::{Collection, CollectionStep, DiskSpace};
 use crate::partition::StoreError;
 use crate::partition::open::DiskStore;
 use ringfort_base::id::BucketId;
 
 pub enum Collected {
+    /// One page is done, and the collection continues.
     Page(Collection),
+    /// The collection is complete.
     All,
     /// The disk had too little room for the rest.
     Partly,
@@ -18,33 +20,33 @@ pub enum Collected {
 impl DiskStore {
     /// Keeps the large objects of these buckets out of the tree. Releases before 0.5.0 cannot read
     /// them there. Returns the buckets that need a collection.
-    pub fn separate_buckets(&self, wanted: &BTreeSet<BucketId>) -> Vec<BucketId> {
+    pub fn separate_buckets(&self, buckets: &BTreeSet<BucketId>) -> Vec<BucketId> {
         self.shared
             .index
-            .set_chunk_buckets(wanted, self.is_short_of_space())
+            .set_chunk_buckets(buckets, self.is_short_of_space())
     }
 
-    /// Only one collection may run at a time.
-    pub fn begin_collection(&self, bucket: BucketId, wanted: &BTreeSet<BucketId>) -> Collection {
-        self.shared.index.begin_collection(bucket, wanted)
+    /// Starts a garbage collection of one bucket. Only one collection may run at a time.
+    pub fn begin_collection(&self, bucket: BucketId, buckets: &BTreeSet<BucketId>) -> Collection {
+        self.shared.index.begin_collection(bucket, buckets)
     }
 
     pub fn collect_page(
         &self,
         mut collection: Collection,
-        room: DiskSpace,
+        space: DiskSpace,
     ) -> Result<Collected, StoreError> {
         let index = &self.shared.index;
-        match index.collect_page(&mut collection, room)? {
-            Step::Moves(moves) if moves.is_empty() => Ok(Collected::Page(collection)),
-            Step::Moves(moves) => {
+        match index.collect_page(&mut collection, space)? {
+            CollectionStep::Moves(moves) if moves.is_empty() => Ok(Collected::Page(collection)),
+            CollectionStep::Moves(moves) => {
                 self.shared
                     .summaries
                     .rearrange(index, || index.relocate(&moves))?;
                 self.progress.wake();
                 Ok(Collected::Page(collection))
             }
-            Step::Ended { needs_checkpoint } => {
+            CollectionStep::Ended { needs_checkpoint } => {
                 if needs_checkpoint {
                     self.progress.force_checkpoint();
                 }

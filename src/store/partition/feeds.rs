@@ -19,7 +19,7 @@ use ringfort_proto::watch::feed::{Cursor, Feed};
 /// The limit on watched buckets, across all nodes of the cluster.
 const FEEDS_MAX: usize = 256;
 /// The poller of [`Feeds::drain`]. No node has this id.
-const OWN: NodeId = NodeId(u64::MAX);
+const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
 
 #[derive(Default)]
 pub struct Feeds {
@@ -32,7 +32,7 @@ pub struct Polled {
     pub keys: Vec<Blob>,
     pub next: Cursor,
     pub has_gap: bool,
-    /// Changes when further keys come.
+    /// This receiver is notified when the feed gets more keys.
     pub more: watch::Receiver<()>,
 }
 
@@ -43,8 +43,10 @@ impl Feeds {
         if !self.is_used.load(Ordering::SeqCst) {
             return;
         }
+
         let mut all = self.all.lock();
         self.forget_unpolled(&mut all);
+
         for record in records {
             // A removal changes no value: the key has moved to other owners, or was dead long
             // before.
@@ -71,10 +73,10 @@ impl Feeds {
     /// All changes after the cursor, for the one subsystem of this node that follows a queue or a
     /// strong bucket.
     pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<Polled> {
-        let mut all = self.poll(bucket, OWN, after)?;
+        let mut all = self.poll(bucket, LOCAL_POLLER, after)?;
         let mut may_have_more = !all.keys.is_empty();
         while may_have_more {
-            let mut page = self.poll(bucket, OWN, Some(all.next))?;
+            let mut page = self.poll(bucket, LOCAL_POLLER, Some(all.next))?;
             may_have_more = !page.keys.is_empty();
             all.keys.append(&mut page.keys);
             all = Polled {
@@ -93,14 +95,17 @@ impl Feeds {
             self.forget_unpolled(&mut all);
             let watched = all
                 .values()
-                .filter(|(feed, _)| feed.has_other_pollers_than(OWN))
+                .filter(|(feed, _)| feed.has_other_pollers_than(LOCAL_POLLER))
                 .count();
-            let id = rng::nonzero_u64()
-                .ok()
-                .filter(|_| watched < FEEDS_MAX || poller == OWN)?;
+            let id = rng::nonzero_u64().ok()?;
+            if watched >= FEEDS_MAX && poller != LOCAL_POLLER {
+                return None;
+            }
+
             all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
             self.is_used.store(true, Ordering::SeqCst);
         }
+
         let (feed, more) = all.get_mut(&bucket)?;
         let (keys, next, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
         Some(Polled {

@@ -32,12 +32,13 @@ use crate::index::table_check::TableCheck;
 use crate::index::{END_OF_KEYS, Index, IndexError};
 
 /// The most rows that one search reads, including those of other partitions or prefixes.
-const LOOKED_AT_MAX: usize = 50_000;
+const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
-const ANSWER_BYTES_MAX: usize = 512 * 1024;
-/// A value with fewer elements counts only with its own size.
+const RESPONSE_BYTES_MAX: usize = 512 * 1024;
+/// A value with fewer elements than this counts toward the overlay only with its own size.
 const CHARGED_ELEMENTS_MIN: usize = 64;
-/// With this weight of a row, a full overlay stands for two million rows, which take seconds.
+/// The bytes that one row counts toward the overlay. A full overlay then stands for two million
+/// rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
 
 /// The indexes by id, each with the partitions that are built.
@@ -49,7 +50,7 @@ pub struct Fields {
     tree: RwLock<Option<FjallIndex>>,
     built: Mutex<Built>,
     /// The indexes in the control state, until the indexer picks them up.
-    wanted: Mutex<Option<Vec<index::Index>>>,
+    configured: Mutex<Option<Vec<index::Index>>>,
     /// The buckets that have an index.
     buckets: RwLock<BTreeSet<BucketId>>,
     is_damaged: AtomicBool,
@@ -112,7 +113,7 @@ impl Fields {
             .map_or_else(Vec::new, |tree| tree.table_checks(&[], &END_OF_KEYS))
     }
 
-    /// Has the indexer build the tree again.
+    /// Makes the indexer rebuild the tree.
     fn report_damage(&self, error: &dyn std::fmt::Display) {
         *self.failure.lock() = Some(error.to_string());
         self.is_damaged.store(true, Ordering::Release);
@@ -127,41 +128,45 @@ impl Fields {
     }
 
     pub(super) fn set_short_of_space(&self, is_short: bool) {
-        self.tree
-            .try_read()
-            .iter()
-            .flat_map(|tree| tree.as_ref())
-            .for_each(|tree| tree.set_short_of_space(is_short));
+        if let Some(tree) = self.tree.try_read()
+            && let Some(tree) = tree.as_ref()
+        {
+            tree.set_short_of_space(is_short);
+        }
     }
 }
 
 fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
     let id = search.index.id();
     let mut found = Candidates::default();
-    let mut looked_at = 0;
+    let mut scanned_rows = 0;
     let mut bytes = 0;
     let from = row(id, &search.span.from.0);
     let to = row(id, &search.span.to.0);
+
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
-        let is_asked = partition
+        let is_requested = partition
             .first()
             .is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
-        if is_asked && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0))
+        if is_requested
+            && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0))
         {
             found.positions.push(Blob(position.to_vec().into()));
             bytes += position.len();
         }
-        looked_at += 1;
+
+        scanned_rows += 1;
         if found.positions.len() < search.limit as usize
-            && looked_at < LOOKED_AT_MAX
-            && bytes < ANSWER_BYTES_MAX
+            && scanned_rows < SCANNED_ROWS_MAX
+            && bytes < RESPONSE_BYTES_MAX
         {
             return ControlFlow::Continue(());
         }
         found.reached = Some(Blob(position.to_vec().into()));
         ControlFlow::Break(())
     };
+
     match search.span.way {
         _ if from >= to => {}
         Way::Forward => tree.scan(&from, &to, &mut visit)?,
@@ -177,7 +182,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Builds the new indexes in `all` and removes those that it does not list.
     pub fn keep_indexes(&self, all: Vec<index::Index>) {
-        *self.shared.fields.wanted.lock() = Some(all);
+        *self.shared.fields.configured.lock() = Some(all);
         self.progress.wake();
     }
 
@@ -214,16 +219,15 @@ impl<D: Disk, I: Index> Store<D, I> {
             .iter()
             .filter(|partition| !built.contains(*partition))
             .collect();
-        let Some(found) = tree
-            .as_ref()
-            .filter(|_| unbuilt.is_empty())
-            .map(|tree| scan(tree, search))
-        else {
-            return IndexResponse::Building(unbuilt);
+        let found = match tree.as_ref() {
+            Some(tree) if unbuilt.is_empty() => scan(tree, search),
+            Some(_) | None => return IndexResponse::Building(unbuilt),
         };
+
         // The indexer takes an index out of `built` before it removes a row.
         let is_kept = fields.built(&search.index).common(built) == built;
         drop(tree);
+
         match found {
             Ok(found) if is_kept => return IndexResponse::Found(found),
             Ok(_) => {}

@@ -38,7 +38,9 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// While set, the store refuses writes from devices and other nodes, because the next start
     /// would not find them.
-    pub fn set_adrift(&self, adrift: bool) {
-        self.shared.adrift.store(adrift, Ordering::Relaxed);
+    pub fn set_files_missing(&self, are_files_missing: bool) {
+        self.shared
+            .are_files_missing
+            .store(are_files_missing, Ordering::Relaxed);
     }
 }

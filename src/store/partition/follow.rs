@@ -25,10 +25,10 @@ use ringfort_proto::kv::key::IndexKey;
 /// Bytes of the journal, or of rows of field indexes, between checkpoints. This keeps replay to
 /// about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// A pause leads to a checkpoint only if so many bytes were written or freed. The journal makes the
-/// rest durable, and small tables wear the disk.
+/// A pause in the writes leads to a checkpoint only if this many bytes were written or freed. The
+/// journal makes the rest durable, and small tables wear the disk.
 const WORTHWHILE_BYTES: u64 = 1024 * 1024;
-/// Idle time before memory is freed.
+/// The thread frees its memory after it has been idle for this long.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
 /// The index takes durable records in batches of this size, or after the delay, or at once when a
 /// scan waits for them.
@@ -52,6 +52,7 @@ struct Batch {
     records: Vec<RecordBytes>,
     bytes: u64,
     last: Sequence,
+    /// The journal position after the last record.
     behind: Position,
     /// The latest time to apply the batch.
     due: Instant,
@@ -65,19 +66,21 @@ impl Batch {
 
 #[derive(Default)]
 struct Queue {
-    /// Bounded by the overlay's limit: every record in it is counted there before it is submitted.
+    /// The overlay's limit bounds this queue, because every record is counted there before it is
+    /// submitted.
     batches: VecDeque<Batch>,
     /// The highest record that a reader has waited for.
-    wanted: Sequence,
+    awaited: Sequence,
     applied: Sequence,
     /// When the thread began its current step.
     busy_since: Option<Instant>,
     failed: Option<Failure>,
     /// A checkpoint is requested once this record is applied.
-    settle_wanted: Option<Sequence>,
+    checkpoint_after: Option<Sequence>,
     /// The next checkpoint runs even if the journal needs none.
     is_forced: bool,
-    held: bool,
+    /// Whether checkpoints are suspended: see [`Progress::suspend_checkpoints`].
+    are_checkpoints_suspended: bool,
     closed: bool,
     ended: bool,
 }
@@ -121,13 +124,15 @@ impl Progress {
                     detail: failure.reason.clone(),
                 });
             }
-            let left = deadline.saturating_duration_since(time::mono());
-            if left.is_zero() {
+
+            let remaining = deadline.saturating_duration_since(time::mono());
+            if remaining.is_zero() {
                 return Err(IndexError::Stalled);
             }
-            queue.wanted = queue.wanted.max(sequence);
+
+            queue.awaited = queue.awaited.max(sequence);
             self.work.notify_one();
-            self.done.wait_for(&mut queue, left);
+            self.done.wait_for(&mut queue, remaining);
         }
         Ok(())
     }
@@ -135,7 +140,7 @@ impl Progress {
     /// Requests a checkpoint without waiting for idle time.
     pub fn settle(&self) {
         let mut queue = self.lock();
-        queue.settle_wanted = Some(queue.batches.back().map_or(0, |batch| batch.last));
+        queue.checkpoint_after = Some(queue.batches.back().map_or(0, |batch| batch.last));
         self.work.notify_one();
     }
 
@@ -146,8 +151,9 @@ impl Progress {
 
     /// Suspends checkpoints, because one that runs out of disk space stops the index until the next
     /// start. The journal keeps the records in the meantime.
-    pub fn hold_proofs(&self, held: bool) {
-        if std::mem::replace(&mut self.lock().held, held) != held {
+    pub fn suspend_checkpoints(&self, suspend: bool) {
+        let was_suspended = std::mem::replace(&mut self.lock().are_checkpoints_suspended, suspend);
+        if was_suspended != suspend {
             self.work.notify_one();
         }
     }
@@ -179,13 +185,18 @@ impl<I: Index> writer::Follower for Follower<I> {
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position) {
         self.shared.feeds.committed(&records);
         self.shared.log_events.committed(&records);
+
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         let mut queue = self.progress.lock();
-        if let Some(batch) = queue.batches.back_mut().filter(|batch| !batch.is_full()) {
+        if let Some(batch) = queue.batches.back_mut()
+            && !batch.is_full()
+        {
             batch.records.extend(records);
-            (batch.bytes, batch.last, batch.behind) = (batch.bytes + bytes, last, behind);
+            batch.bytes += bytes;
+            batch.last = last;
+            batch.behind = behind;
             if !batch.is_full() {
-                // The thread knows of this batch already.
+                // The index thread was woken when this batch was created.
                 return;
             }
         } else {
@@ -203,18 +214,19 @@ impl<I: Index> writer::Follower for Follower<I> {
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         // Keep older versions of the same key, which may be durable but not yet in the index.
         let before = last - records.len() as u64;
-        let changes = records
+        let has_changes = records
             .iter()
             .any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
-        if changes {
-            self.shared.burnt.store(true, Ordering::Release);
+        if has_changes {
+            self.shared.is_actor_blocked.store(true, Ordering::Release);
         }
+
         for record in records {
             if let Some((key, _)) = record::decode(record).as_ref().and_then(Record::change) {
-                forget(
+                evict_from_overlay(
                     &self.shared,
                     &IndexKey::of_record(key),
-                    Reason::Refused,
+                    EvictionReason::Refused,
                     |sequence| before < sequence && sequence <= last,
                 );
             }
@@ -224,7 +236,7 @@ impl<I: Index> writer::Follower for Follower<I> {
 
 /// Why versions of a key leave the overlay.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum EvictionReason {
     /// The index has them.
     Applied,
     /// The journal refused them.
@@ -233,27 +245,34 @@ enum Reason {
 
 /// Removes versions of a key from the overlay. It caches the newest one under the same lock, so no
 /// reader sees a stale value.
-fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
+fn evict_from_overlay<I>(
+    shared: &Shared<I>,
+    key: &IndexKey,
+    reason: EvictionReason,
+    is_evicted: impl Fn(Sequence) -> bool,
+) {
     let partition = &mut *shared.lock(key.partition());
     if let Some(entries) = partition.overlay.get_mut(key) {
         let newest = entries
             .iter()
             .rev()
-            .find(|entry| gone(entry.sequence))
+            .find(|entry| is_evicted(entry.sequence))
             .map(|entry| entry.object.clone());
-        if let (Reason::Applied, Some(object)) = (reason, newest) {
+        if let (EvictionReason::Applied, Some(object)) = (reason, newest) {
             partition.applied += 1;
             partition.recent.put(key, object);
         }
+
         let charged_bytes = entries
             .iter()
-            .filter(|entry| gone(entry.sequence))
+            .filter(|entry| is_evicted(entry.sequence))
             .map(|entry| entry.charged_bytes)
             .sum();
         shared
             .overlay_bytes
             .fetch_sub(charged_bytes, Ordering::Relaxed);
-        entries.retain(|entry| !gone(entry.sequence));
+
+        entries.retain(|entry| !is_evicted(entry.sequence));
         if entries.is_empty() {
             partition.overlay.remove(key);
         }
@@ -271,27 +290,28 @@ pub(super) fn keep_newest(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
+    /// Reports the position of a checkpoint to the journal.
     pub(super) prove: Box<dyn Fn(Position) + Send>,
     pub(super) fields: Indexer,
-    /// Everything before this is in the index.
+    /// The index holds every record before this journal position.
     pub(super) applied: Position,
     /// The last checkpoint.
     pub(super) proven: Position,
-    pub(super) bytes_since_proof: u64,
-    /// Whether changes came since memory was last freed.
+    pub(super) bytes_since_checkpoint: u64,
+    /// Whether changes were applied since memory was last freed.
     pub(super) has_worked: bool,
     pub(super) proven_at: Instant,
     /// The first pause leads to a checkpoint, for what the start has replayed.
-    pub(super) is_first_proof: bool,
+    pub(super) is_first_checkpoint: bool,
 }
 
-enum Work {
+enum IndexWork {
     Apply(Batch),
     /// A step for the indexes on fields.
     Fields,
-    Settle,
-    /// Free memory, and checkpoint if that pays, because writes have paused.
-    Rest,
+    Checkpoint,
+    /// Free memory, and checkpoint if that is worthwhile, because writes have paused.
+    Idle,
     End,
 }
 
@@ -300,13 +320,15 @@ impl<I: Index> IndexWriter<I> {
         loop {
             let work = self.next_work();
             self.progress.lock().busy_since = Some(time::mono());
-            let ended = matches!(work, Work::End);
+            let ended = matches!(work, IndexWork::End);
+
             let done = catch_unwind(AssertUnwindSafe(|| self.step(work)));
             let done = done.unwrap_or_else(|_reported| {
                 Err(IndexError::Io {
                     detail: "the storage engine panicked".into(),
                 })
             });
+
             let mut queue = self.progress.lock();
             queue.busy_since = None;
             if let Err(error) = &done {
@@ -316,6 +338,7 @@ impl<I: Index> IndexWriter<I> {
                     full: matches!(error, IndexError::Full { .. }),
                 });
             }
+
             if ended || done.is_err() {
                 queue.ended = true;
                 self.progress.done.notify_all();
@@ -324,28 +347,29 @@ impl<I: Index> IndexWriter<I> {
         }
     }
 
-    fn step(&mut self, work: Work) -> Result<(), IndexError> {
+    fn step(&mut self, work: IndexWork) -> Result<(), IndexError> {
         match work {
-            Work::Apply(batch) => self.apply(&batch),
-            Work::Fields => self.fields.step(&self.shared.index),
-            Work::Rest => self.rest(),
-            Work::End if self.progress.lock().held => Ok(()),
-            Work::Settle | Work::End => self.checkpoint(),
+            IndexWork::Apply(batch) => self.apply(&batch),
+            IndexWork::Fields => self.fields.step(&self.shared.index),
+            IndexWork::Idle => self.handle_idle(),
+            IndexWork::End if self.progress.lock().are_checkpoints_suspended => Ok(()),
+            IndexWork::Checkpoint | IndexWork::End => self.checkpoint(),
         }
     }
 
-    fn is_unproven(&self) -> bool {
+    fn has_changes_since_checkpoint(&self) -> bool {
         self.applied.group != self.proven.group
             || self.shared.summaries.freed_bytes() > 0
             || self.fields.unflushed_bytes() > 0
     }
 
     fn is_worth_a_checkpoint(&self) -> bool {
-        let bytes = self.bytes_since_proof
+        let bytes = self.bytes_since_checkpoint
             + self.shared.summaries.freed_bytes()
             + self.fields.unflushed_bytes();
         let is_short = self.shared.is_short_of_space.load(Ordering::Relaxed);
-        self.is_unproven() && (bytes >= WORTHWHILE_BYTES || is_short || self.is_first_proof)
+        self.has_changes_since_checkpoint()
+            && (bytes >= WORTHWHILE_BYTES || is_short || self.is_first_checkpoint)
     }
 
     fn are_removals_due(&self) -> bool {
@@ -353,44 +377,58 @@ impl<I: Index> IndexWriter<I> {
             && self.proven_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
     }
 
-    fn next_work(&self) -> Work {
+    /// Returns whether a checkpoint is due, and clears the request that asked for it.
+    fn take_due_checkpoint(&self, queue: &mut Queue) -> bool {
+        let applied = queue.applied;
+        let request = queue.checkpoint_after.take_if(|up_to| *up_to <= applied);
+        if request.is_some() && self.has_changes_since_checkpoint() {
+            return true;
+        }
+        if std::mem::take(&mut queue.is_forced) {
+            return true;
+        }
+
+        let bytes = self
+            .bytes_since_checkpoint
+            .max(self.fields.unflushed_bytes());
+        bytes >= CHECKPOINT_BYTES || self.are_removals_due()
+    }
+
+    /// Blocks until the thread has something to do.
+    fn next_work(&self) -> IndexWork {
         let mut queue = self.progress.lock();
         loop {
-            let applied = queue.applied;
-            if !queue.held
-                && ((queue
-                    .settle_wanted
-                    .take_if(|up_to| *up_to <= applied)
-                    .is_some()
-                    && self.is_unproven())
-                    || std::mem::take(&mut queue.is_forced)
-                    || self.bytes_since_proof.max(self.fields.unflushed_bytes())
-                        >= CHECKPOINT_BYTES
-                    || self.are_removals_due())
-            {
-                return Work::Settle;
+            if !queue.are_checkpoints_suspended && self.take_due_checkpoint(&mut queue) {
+                return IndexWork::Checkpoint;
             }
+
             let is_urgent =
-                queue.wanted > queue.applied || queue.settle_wanted.is_some() || queue.closed;
+                queue.awaited > queue.applied || queue.checkpoint_after.is_some() || queue.closed;
             if let Some(batch) = queue
                 .batches
                 .pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
             {
-                return Work::Apply(batch);
+                return IndexWork::Apply(batch);
             }
             if queue.closed {
-                return Work::End;
+                return IndexWork::End;
             }
-            let fields_due = self.fields.due(!queue.held);
+
+            let fields_due = self.fields.due(!queue.are_checkpoints_suspended);
             if fields_due.is_some_and(|due| due <= time::mono()) {
-                return Work::Fields;
+                return IndexWork::Fields;
             }
+
             if let Some(due) = queue.batches.front().map(|batch| batch.due) {
                 self.progress.work.wait_until(&mut queue, due);
             } else if self.has_worked || self.is_worth_a_checkpoint() {
                 let timeout = self.progress.work.wait_for(&mut queue, CHECKPOINT_IDLE);
-                if timeout.timed_out() && !queue.held && queue.batches.is_empty() && !queue.closed {
-                    return Work::Rest;
+                if timeout.timed_out()
+                    && !queue.are_checkpoints_suspended
+                    && queue.batches.is_empty()
+                    && !queue.closed
+                {
+                    return IndexWork::Idle;
                 }
             } else if let Some(due) = fields_due {
                 self.progress.work.wait_until(&mut queue, due);
@@ -424,18 +462,20 @@ impl<I: Index> IndexWriter<I> {
             Some(batch.behind.group),
         )?;
 
-        // Only after the apply, so that a reader that misses the overlay finds the key in the
-        // index.
+        // Versions leave the overlay only now, so that a reader that misses the overlay finds the
+        // key in the index.
         for (key, _) in &changes {
-            forget(
+            evict_from_overlay(
                 &self.shared,
                 &IndexKey::of_record(key),
-                Reason::Applied,
+                EvictionReason::Applied,
                 |sequence| sequence <= batch.last,
             );
         }
-        self.bytes_since_proof += batch.bytes;
-        (self.applied, self.has_worked) = (batch.behind, true);
+
+        self.bytes_since_checkpoint += batch.bytes;
+        self.applied = batch.behind;
+        self.has_worked = true;
         self.progress.lock().applied = batch.last;
         self.progress.done.notify_all();
         Ok(())
@@ -452,22 +492,26 @@ impl<I: Index> IndexWriter<I> {
 
         self.proven = self.applied;
         self.proven_at = time::mono();
-        self.bytes_since_proof = 0;
-        self.is_first_proof = false;
+        self.bytes_since_checkpoint = 0;
+        self.is_first_checkpoint = false;
         (self.prove)(self.proven);
+
         // A burst leaves large hash tables, and a node with steady writes is never idle.
-        PartitionId::all()
-            .for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
+        for partition in PartitionId::all() {
+            self.shared.lock(partition).overlay.shrink_to_fit();
+        }
         Ok(())
     }
 
-    fn rest(&mut self) -> Result<(), IndexError> {
+    fn handle_idle(&mut self) -> Result<(), IndexError> {
         if self.is_worth_a_checkpoint() {
             self.checkpoint()?;
         }
 
         self.has_worked = false;
-        PartitionId::all().for_each(|partition| self.shared.forget_recent(partition));
+        for partition in PartitionId::all() {
+            self.shared.forget_recent(partition);
+        }
         allocator::give_back();
         Ok(())
     }

@@ -28,15 +28,20 @@ impl LogEvents {
         if !self.is_used.load(Ordering::SeqCst) {
             return;
         }
+
         let event = |bytes: &RecordBytes| {
             let record = record::decode(bytes);
             let (key, object) = record.as_ref().and_then(Record::change)?;
-            let key = Some(IndexKey::of_record(key)).filter(|key| entry::is_log(key.bucket()))?;
+            let key = IndexKey::of_record(key);
+            if !entry::is_log(key.bucket()) {
+                return None;
+            }
             Some((
                 Slot::of(key.bucket(), key.user_key())?,
                 object.map(|_| bytes.len() as u64),
             ))
         };
+
         let mut events = self.events.lock();
         let before = events.len();
         events.extend(records.iter().filter_map(event));
@@ -45,7 +50,8 @@ impl LogEvents {
         }
     }
 
-    /// While it is on, the caller must call [`Self::take`] often.
+    /// Turns the collection of events on or off. While it is on, the caller must call
+    /// [`Self::take`] often.
     pub fn switch(&self, on: bool) {
         self.is_used.store(on, Ordering::SeqCst);
     }
@@ -55,7 +61,7 @@ impl LogEvents {
         std::mem::take(&mut self.events.lock())
     }
 
-    /// Changes when events come.
+    /// Returns a receiver that is notified of new events.
     pub fn more(&self) -> watch::Receiver<()> {
         self.more.subscribe()
     }

@@ -46,8 +46,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.check_space(object, kind)?;
         }
 
-        let (pending, ()) = self.change(Origin::Elsewhere(floor), key, |held, _| {
-            match (held, object) {
+        let (pending, ()) = self.change(Origin::Remote(floor), key, |local, _| {
+            match (local, object) {
                 (None, _) => Decision::Leave(()),
                 (Some(_), Some(object)) => Decision::Store(object.into(), ()),
                 (Some(_), None) => Decision::Remove(()),
@@ -66,39 +66,42 @@ impl<D: Disk, I: Index> Store<D, I> {
         kind: Kind,
         floor: u64,
     ) -> Result<Merging, StoreError> {
-        let origin = Origin::Elsewhere(floor);
+        let origin = Origin::Remote(floor);
         let skips_lookup = is_numbered_entry(key, object);
-        let (mut partition, held) = if skips_lookup {
+        let (mut partition, local) = if skips_lookup {
             // All copies of such an entry are equal, so the index lookup can be skipped.
             self.check_open()?;
             (self.shared.lock(key.partition()), None)
         } else {
             self.begin_change(origin, key)?
         };
-        let merged = held.as_ref().map(|held| merge(held, object, kind));
+
+        let merged = local.as_ref().map(|local| merge(local, object, kind));
         let result = merged.as_ref().unwrap_or(object);
         let top = result.top();
-        if held.as_ref() == Some(result) {
+        if local.as_ref() == Some(result) {
             return Ok(Merging {
                 pending: self.confirm(&partition, key)?,
                 top,
             });
         }
+
         self.check_space(result, kind)?;
 
-        let record = match sealed.filter(|_| result == object) {
-            Some(sealed) => record::of_sealed(key, sealed.as_bytes()),
-            None => record::encode(key, result),
+        let record = match sealed {
+            Some(sealed) if result == object => record::of_sealed(key, sealed.as_bytes()),
+            Some(_) | None => record::encode(key, result),
         };
-        let old = (!skips_lookup).then_some(held.as_ref());
+        let old = (!skips_lookup).then_some(local.as_ref());
         Ok(Merging {
             pending: Some(self.submit(&mut partition, origin, None, key, old, record)?),
             top,
         })
     }
 
-    /// Small copies may use the disk's reserve. One file would use all of it, and then not even a
-    /// delete could be stored.
+    /// Refuses an object as large as a file's chunk while space is short. Small copies may use the
+    /// disk's reserve, but one file would use all of it, and then not even a delete could be
+    /// stored.
     pub(super) fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space() && kind == Kind::Lww && object.approx_size() >= CHUNK_BYTES {
             return Err(StoreError::NoSpace);
@@ -110,6 +113,12 @@ impl<D: Disk, I: Index> Store<D, I> {
 /// Whether this change log entry was created together with its value, in which case its dot is its
 /// number.
 fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
-    entry::is_log(key.bucket())
-        && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
+    if !entry::is_log(key.bucket()) {
+        return false;
+    }
+
+    match (Slot::of(key.bucket(), key.user_key()), &object.siblings[..]) {
+        (Some(Slot::Entry(id)), [only]) => only.dot == id.number,
+        _ => false,
+    }
 }

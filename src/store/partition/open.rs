@@ -31,7 +31,7 @@ use ringfort_proto::kv::causal::Actor;
 /// in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Relative to the index directory.
+/// The directory of the field indexes, relative to the index directory.
 pub const FIELDS_DIR: &str = "fields";
 pub const SIZES: Sizes = Sizes {
     first_segment: FIRST_SEGMENT_BYTES,
@@ -59,8 +59,8 @@ pub enum OpenError {
 pub struct Owner {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Allows creating a missing journal and index.
-    pub newborn: bool,
+    /// Whether this is the node's first start, which may create a missing journal and index.
+    pub is_first_start: bool,
 }
 
 pub type DiskStore = Store<FsDisk, ChunkedIndex>;
@@ -76,7 +76,10 @@ pub fn check_owner(
         let owner = recovery::owner(&FsDisk::new(journal.clone()))
             .ok()
             .flatten();
-        if let Some((cluster, node)) = owner.filter(|owner| *owner != (cluster, node)) {
+        if let Some(owner) = owner
+            && owner != (cluster, node)
+        {
+            let (cluster, node) = owner;
             return Err(OpenError::Foreign { cluster, node });
         }
     }
@@ -101,7 +104,7 @@ pub fn open_dir(
         index: tree,
         gaps,
         repairs,
-    } = if owner.newborn {
+    } = if owner.is_first_start {
         directory::create(index)?
     } else {
         directory::open(index, checkpoint_of(journal))?
@@ -111,7 +114,7 @@ pub fn open_dir(
     let recorded = tree.position()?;
     let next_group = summaries::exact_position(&db, tree.last_change())?
         .or(recorded.map(|position| position.next_group));
-    let parts = Parts {
+    let parts = IndexParts {
         summaries: Summaries::open(Some(&db), &tree)?,
         fields: Indexer::open(
             Some(index.join(FIELDS_DIR)),
@@ -132,7 +135,7 @@ pub fn open_dir(
     if !repairs.is_empty() {
         store.damage().note_at_start();
     }
-    report.mended.extend(repairs);
+    report.repairs.extend(repairs);
     Ok((store, report))
 }
 
@@ -145,7 +148,7 @@ pub fn open<D: Disk, I: Index>(
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
     let summaries = Summaries::open(None, &index)?;
-    let parts = Parts {
+    let parts = IndexParts {
         index,
         fields: Indexer::open(None, 0)?,
         summaries,
@@ -156,7 +159,7 @@ pub fn open<D: Disk, I: Index>(
 }
 
 /// The index and its derived data, before the replay.
-struct Parts<I> {
+struct IndexParts<I> {
     index: I,
     fields: Indexer,
     summaries: Summaries,
@@ -168,13 +171,13 @@ struct Parts<I> {
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
-    Parts {
+    IndexParts {
         index,
         mut fields,
         summaries,
         gaps,
         next_group,
-    }: Parts<I>,
+    }: IndexParts<I>,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
@@ -189,8 +192,8 @@ fn open_with<D: Disk, I: Index>(
         overlay_bytes: AtomicUsize::new(0),
         index,
         gaps,
-        burnt: AtomicBool::new(false),
-        adrift: AtomicBool::new(false),
+        is_actor_blocked: AtomicBool::new(false),
+        are_files_missing: AtomicBool::new(false),
         enlarged_caches: Vec::new().into(),
         is_short_of_space: AtomicBool::new(false),
     });
@@ -207,26 +210,27 @@ fn open_with<D: Disk, I: Index>(
     }
 
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
-    let birth = recovery::Birth {
+    let birth = recovery::JournalIdentity {
         cluster: owner.cluster,
         node: owner.node,
         generation: 0,
         tag,
     };
-    let birth = owner.newborn.then_some(birth);
+    let birth = owner.is_first_start.then_some(birth);
     let (mut log, mut report) =
         recovery::open(Arc::clone(&disk), sizes, birth, &mut |records, behind| {
             replay.group(records, behind.group - 1)
         })?;
-    report.mended.extend(replay.finish(log.position().group)?);
+    report.repairs.extend(replay.finish(log.position().group)?);
     let proven = log.superblock().proven;
 
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
+
     // With a full disk the node serves reads, but creates no versions until an incarnation is on
     // disk.
-    match begin_life(&mut log, incarnation) {
-        Err(JournalError::NoSpace { .. }) => shared.burnt.store(true, Ordering::Release),
-        begun => begun?,
+    match write_incarnation(&mut log, incarnation) {
+        Err(JournalError::NoSpace { .. }) => shared.is_actor_blocked.store(true, Ordering::Release),
+        written => written?,
     }
     shared.summaries.apply(
         &shared.index,
@@ -244,8 +248,9 @@ fn open_with<D: Disk, I: Index>(
     let journal = Arc::new(
         Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?,
     );
-    follow(&shared, &progress, &journal, fields, applied, proven)
+    spawn_index_thread(&shared, &progress, &journal, fields, applied, proven)
         .map_err(io("starting a thread"))?;
+
     let actor = Actor {
         node: owner.node,
         incarnation,
@@ -262,8 +267,11 @@ fn open_with<D: Disk, I: Index>(
     ))
 }
 
-/// An incarnation must be on disk before its first dot.
-fn begin_life<D: Disk>(log: &mut Log<D>, incarnation: Incarnation) -> Result<(), JournalError> {
+/// Writes and syncs the start of an incarnation, which must be on disk before its first dot.
+fn write_incarnation<D: Disk>(
+    log: &mut Log<D>,
+    incarnation: Incarnation,
+) -> Result<(), JournalError> {
     log.append(
         record::encode_start(incarnation)
             .each_ref()
@@ -272,7 +280,7 @@ fn begin_life<D: Disk>(log: &mut Log<D>, incarnation: Incarnation) -> Result<(),
     log.sync()
 }
 
-fn follow<D: Disk, I: Index>(
+fn spawn_index_thread<D: Disk, I: Index>(
     shared: &Arc<Shared<I>>,
     progress: &Arc<Progress>,
     journal: &Arc<Journal<D>>,
@@ -280,7 +288,8 @@ fn follow<D: Disk, I: Index>(
     applied: Position,
     proven: Position,
 ) -> std::io::Result<()> {
-    // Weak: the journal's own thread ends when the last handle is gone.
+    // The reference is weak, because the journal's own thread ends only when the last handle is
+    // gone.
     let journal = Arc::downgrade(journal);
     let writer = IndexWriter {
         shared: Arc::clone(shared),
@@ -293,10 +302,10 @@ fn follow<D: Disk, I: Index>(
         fields,
         applied,
         proven,
-        bytes_since_proof: 0,
+        bytes_since_checkpoint: 0,
         has_worked: false,
         proven_at: ringfort_base::time::mono(),
-        is_first_proof: true,
+        is_first_checkpoint: true,
     };
     thread::Builder::new()
         .name("index".to_owned())

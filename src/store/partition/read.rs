@@ -32,11 +32,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         {
             return self.read(key);
         }
+
         match self.shared.index.get_bulk(key.as_bytes()) {
             Ok(Some(sealed)) if codec::verify(key.as_bytes(), &sealed).is_ok() => {
                 Ok(self.decode(key, Some(sealed))?.map(Arc::new))
             }
-            // It is not in a table yet, or damaged. The ordinary read reports damage.
+            // The object is not in a table yet, or is damaged. The ordinary read reports damage.
             _ => self.read(key),
         }
     }
@@ -49,7 +50,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             .transpose()
     }
 
-    /// Like [`Self::read`], for another node.
+    /// Like [`Self::read`], but returns the encoded object, to be sent to another node.
     pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<Sealed>, StoreError> {
         Ok(self
             .sealed_up_to(key, self.journal.durable())?
@@ -66,22 +67,22 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Whether all writes of a key so far are durable.
     pub fn is_durable(&self, key: &IndexKey) -> bool {
         let partition = self.shared.lock(key.partition());
-        partition
+        let newest = partition
             .overlay
             .get(key)
-            .and_then(|it| it.last())
-            .is_none_or(|it| it.sequence <= self.journal.durable())
+            .and_then(|entries| entries.last());
+        newest.is_none_or(|entry| entry.sequence <= self.journal.durable())
     }
 
     /// Whether the durable version and the newest version of a key both have this fingerprint.
     pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
-        let is = |found: Result<Option<Arc<Object>>, StoreError>| {
+        let has_fingerprint = |found: Result<Option<Arc<Object>>, StoreError>| {
             found
                 .ok()
                 .flatten()
                 .is_some_and(|object| object.fingerprint() == fingerprint)
         };
-        is(self.newest(key)) && is(self.read(key))
+        has_fingerprint(self.newest(key)) && has_fingerprint(self.read(key))
     }
 
     /// [`Self::newest`] under the partition's lock.
@@ -99,10 +100,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<Object>, StoreError> {
-        self.decode(
-            key,
-            in_memory(partition, key, Sequence::MAX).map_or_else(|| self.read_index(key), Ok)?,
-        )
+        let sealed = match in_memory(partition, key, Sequence::MAX) {
+            Some(sealed) => sealed,
+            None => self.read_index(key)?,
+        };
+        self.decode(key, sealed)
     }
 
     /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it
@@ -113,19 +115,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         read: impl FnOnce() -> Result<Option<T>, StoreError>,
     ) -> Result<Option<T>, StoreError> {
         let gaps = &self.shared.gaps;
-        let doubt = || {
+        let gap_state = || {
             (
                 gaps.contains(key.as_bytes()),
                 gaps.hides_newer(key.as_bytes()),
             )
         };
 
-        let before = doubt();
+        let before = gap_state();
         let found = read()?;
         let is_lost = |(may_be_missing, may_be_outdated)| {
             may_be_outdated || (may_be_missing && found.is_none())
         };
-        if is_lost(before) || is_lost(doubt()) {
+        if is_lost(before) || is_lost(gap_state()) {
             let detail = "the part of the index it would be in is lost".to_owned();
             return Err(StoreError::Corrupt { detail });
         }
@@ -149,9 +151,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         if let Some(found) = in_memory(&partition, key, limit) {
             return Ok(found);
         }
+
         let applied = partition.applied;
         drop(partition);
+
         let found = self.read_index(key)?;
+
         if found.is_some() {
             let mut partition = self.shared.lock(key.partition());
             // If the index changed during the read, the value may be stale.
@@ -167,7 +172,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             .shared
             .index
             .get_shared(key.as_bytes())
-            .map_err(|error| self.noted(key, error.into()))?;
+            .map_err(|error| self.report_damage(key, error.into()))?;
         let Some(bytes) = found else { return Ok(None) };
 
         codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
@@ -186,7 +191,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     fn undecodable(&self, key: &IndexKey, error: &DecodeError) -> StoreError {
-        self.noted(
+        self.report_damage(
             key,
             StoreError::Corrupt {
                 detail: error.to_string(),
@@ -194,7 +199,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         )
     }
 
-    fn noted(&self, key: &IndexKey, error: StoreError) -> StoreError {
+    fn report_damage(&self, key: &IndexKey, error: StoreError) -> StoreError {
         // Damage in a gap is known already.
         if !self.shared.gaps.contains(key.as_bytes()) {
             self.shared.damage.note(key.partition(), &error);

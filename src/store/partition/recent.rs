@@ -13,7 +13,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 
-/// The total for all partitions.
+/// The size of the caches of all partitions together.
 const RECENT_BYTES: usize = 16 * 1024 * 1024;
 
 /// The cache of a partition during a purge. It holds a page of small objects.
@@ -27,22 +27,22 @@ const ENLARGED_PARTITIONS_MAX: usize = 8;
 const ENTRY_BYTES: usize = 160;
 
 #[derive(Clone)]
-struct Size;
+struct EntryWeighter;
 
-impl Weighter<IndexKey, RecordBytes> for Size {
+impl Weighter<IndexKey, RecordBytes> for EntryWeighter {
     fn weight(&self, key: &IndexKey, object: &RecordBytes) -> u64 {
         (key.as_bytes().len() + object.len() + ENTRY_BYTES) as u64
     }
 }
 
 /// The cache of one partition.
-pub(super) struct Recent(Cache<IndexKey, RecordBytes, Size>);
+pub(super) struct Recent(Cache<IndexKey, RecordBytes, EntryWeighter>);
 
 impl Default for Recent {
     fn default() -> Self {
         Self(Cache::with_weighter(
             cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64),
-            Size,
+            EntryWeighter,
         ))
     }
 }
@@ -61,15 +61,14 @@ impl Recent {
     }
 
     pub(super) fn clear(&mut self) {
-        // Also frees the hash table.
+        // Replacing the cache also frees its hash table.
         *self = Self::default();
     }
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Enlarges a partition's cache, so that a purge reads each object from the index once. The
-    /// block cache takes a block that is read twice for a hot one, and would evict filters to keep
-    /// it.
+    /// block cache treats a block that is read twice as hot, and would evict filters to keep it.
     pub fn enlarge_cache_for_purge(&self, partition: PartitionId, objects: usize) {
         if objects < ENLARGED_OBJECTS_MIN {
             return;

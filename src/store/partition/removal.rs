@@ -12,7 +12,7 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_proto::kv::key::IndexKey;
 
-/// The index takes no writes while it applies a page.
+/// Pages are small, because the index takes no writes while it applies one.
 const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
@@ -54,7 +54,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         let mut found = Vec::new();
         let mut bytes = 0;
 
-        while let Some(from) = cursor.take_if(|_| found.is_empty()) {
+        while found.is_empty()
+            && let Some(from) = cursor.take()
+        {
             index.scan(
                 &from,
                 &end_of_partition(partition),

@@ -72,14 +72,16 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         self.shared.fill_gaps_from(&tail, &mut repairing)?;
         self.must_verify = !self.shared.gaps.unverified().is_empty();
 
-        // The gaps now tell what the index lacks, so the next start must not find it behind again.
+        // The gaps now record what the index lacks, so the next start must not find it behind
+        // again.
         if self.must_verify {
             repairing.flush(&self.shared.index)?;
         }
         Ok(())
     }
 
-    /// A replay of such a journal would put older objects over newer ones.
+    /// Fails if the journal ends before the position of the index, because its replay would put
+    /// older objects over newer ones.
     fn refuse_older_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
         let next_group = self
             .shared
@@ -94,6 +96,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         Ok(check_reaches(report.last, next_group)?)
     }
 
+    /// Replays the groups from `first` up to the checkpoint. If the journal no longer has them, the
+    /// whole index becomes a gap.
     fn catch_up(&mut self, tail: &JournalTail, first: u64) -> Result<(), OpenError> {
         let Some(groups) = tail.groups_from(first) else {
             self.repairs.push(
@@ -103,7 +107,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             return Ok(self.shared.gaps.add(&[LostRange::everything(true)])?);
         };
 
-        // An index that has lost tables cannot tell what these groups replace, so their changes
+        // An index that has lost tables does not know what these groups replace, so their changes
         // could not be counted.
         if !self.shared.gaps.unverified().is_empty() && first >= self.shared.summaries.next_group()
         {
@@ -168,7 +172,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         summaries.replay(index, changes, number, is_foreign)
     }
 
-    /// `next_group` is the position of the index.
+    /// Narrows the unverified gaps by comparing the index with its summaries. `next_group` is the
+    /// position of the index.
     fn verify_gaps(&mut self, next_group: u64) -> Result<(), IndexError> {
         self.must_verify = false;
         self.shared.summaries.end_replay(next_group)?;

@@ -24,7 +24,7 @@ use ringfort_proto::kv::object::merge::merge;
 
 /// What the other owners hold of a lost key.
 pub struct Refill {
-    /// Their merged copies. `None` if none of them has the key.
+    /// The merged copies of the other owners, or `None` if none of them has the key.
     pub object: Option<Object>,
     pub kind: Kind,
     /// The lowest floor at which they were read.
@@ -56,7 +56,7 @@ impl JournalTail {
         })
     }
 
-    /// The groups from `first` on, if it reaches back so far.
+    /// The groups from `first` on, or `None` if the tail does not include `first`.
     pub(crate) fn groups_from(
         &self,
         first: u64,
@@ -66,7 +66,7 @@ impl JournalTail {
             .then(|| self.journal.groups.range(first..self.groups.end))
     }
 
-    /// Whether it has every write that the node ever took.
+    /// Whether the tail has every write that the node ever accepted.
     fn is_complete(&self) -> bool {
         self.groups.start == 1
             && self
@@ -77,7 +77,7 @@ impl JournalTail {
 
     fn last_changes(
         &self,
-        is_wanted: impl Fn(&[u8]) -> bool,
+        is_selected: impl Fn(&[u8]) -> bool,
     ) -> BTreeMap<&[u8], Option<RecordBytes>> {
         let records = self
             .journal
@@ -86,7 +86,7 @@ impl JournalTail {
             .flat_map(|(_, records)| records);
         let changes =
             records.filter_map(|bytes| record::decode(bytes).as_ref().and_then(Record::change));
-        let last: BTreeMap<_, _> = changes.filter(|(key, _)| is_wanted(key)).collect();
+        let last: BTreeMap<_, _> = changes.filter(|(key, _)| is_selected(key)).collect();
         last.into_iter()
             .map(|(key, object)| (key, object.map(RecordBytes::new)))
             .collect()
@@ -132,6 +132,7 @@ impl<I: Index> Shared<I> {
                 Some(_) | None => {}
             }
         }
+
         tracing::error!(
             rewritten = changes.len(),
             lost = lost.len(),
@@ -167,8 +168,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Whether this node can neither read nor change a key. It costs a lookup only after damage was
     /// found.
     pub fn is_lost(&self, key: &IndexKey) -> bool {
-        let may_be = !self.shared.gaps.is_empty() || self.shared.damage.is_known();
-        may_be && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
+        let may_be_lost = !self.shared.gaps.is_empty() || self.shared.damage.is_known();
+        may_be_lost && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
     }
 
     /// Whether the stored object has this fingerprint, even if it lies in a gap.
@@ -181,18 +182,20 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn refill(&self, key: &IndexKey, refill: Refill) -> Result<Option<Pending>, StoreError> {
         self.check_open()?;
         let mut partition = self.shared.lock(key.partition());
-        let (held, is_stored) = match self.stored_in(&partition, key) {
+
+        let (local, is_stored) = match self.stored_in(&partition, key) {
             Ok(Some(_)) if !self.shared.gaps.hides_newer(key.as_bytes()) => return Ok(None),
-            Ok(Some(held)) => ((!refill.is_complete).then_some(held), true),
+            Ok(Some(local)) => ((!refill.is_complete).then_some(local), true),
             Ok(None) => (None, false),
             Err(StoreError::Corrupt { .. }) => (None, true),
             Err(error) => return Err(error),
         };
 
-        let object = match (held, refill.object) {
-            (Some(held), Some(theirs)) => Some(merge(&held, &theirs, refill.kind)),
-            (held, theirs) => held.or(theirs),
+        let object = match (local, refill.object) {
+            (Some(local), Some(remote)) => Some(merge(&local, &remote, refill.kind)),
+            (local, remote) => local.or(remote),
         };
+
         let record = match object {
             Some(_) if partition.floor.refuses(refill.floor, false) => {
                 return Err(StoreError::BelowFloor);
@@ -207,9 +210,10 @@ impl<D: Disk, I: Index> Store<D, I> {
             }
             None => return Ok(None),
         };
+
         self.submit(
             &mut partition,
-            Origin::Elsewhere(refill.floor),
+            Origin::Remote(refill.floor),
             None,
             key,
             None,
@@ -283,12 +287,16 @@ impl DiskStore {
         let tail = JournalTail::read(&self.disk, repairing.next_group())?;
         repairing.flush(index)?;
 
-        // The gaps come first: a tree must never lack an entry without a record of that.
+        // The gaps are recorded first, because a tree must never lack an entry without a record of
+        // that.
         repairing.restart_scrub();
         gaps.add(salvage.lost())?;
         index.finish_salvage(&salvage)?;
+
         // A cached key would look intact to the refill, and be absent once it is evicted.
-        PartitionId::all().for_each(|partition| self.shared.forget_recent(partition));
+        for partition in PartitionId::all() {
+            self.shared.forget_recent(partition);
+        }
         self.shared.fill_gaps_from(&tail, &mut repairing)?;
 
         let ranges_lost = salvage.lost().len();

@@ -52,7 +52,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             ));
         }
 
-        // The gaps may close later, but these tables go on lacking their keys.
+        // The snapshot keeps its own list of gaps, because its tables still lack those keys after a
+        // gap is closed.
         let mut gaps = self.shared.gaps.all();
         let scan = self.shared.index.freeze(pending);
         gaps.extend(self.shared.gaps.all());
@@ -86,8 +87,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             Bound::Excluded(key) => index_key(&[key, &[0]].concat()),
         };
         let to = end_of_bucket(partition, bucket);
+
         self.refuse_lost(partition, &from, &to)?;
-        let scanned = whole(visit, |visit| match frozen {
+        let scanned = scan_decoded(visit, |visit| match frozen {
             Some(scan) => scan(&from, &to, visit),
             None => self.shared.index.scan(&from, &to, visit),
         });
@@ -110,14 +112,17 @@ impl<D: Disk, I: Index> Store<D, I> {
         };
         let from = index_key(keys.start);
         let to = index_key(keys.end);
+
         if from >= to {
             return Ok(());
         }
+
         self.refuse_lost(partition, &from, &to)?;
-        let scanned = whole(visit, |visit| {
+        let scanned = scan_decoded(visit, |visit| {
             self.shared.index.scan_back(&from, &to, visit)
         });
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
+
         self.refuse_lost(partition, &from, &to)
     }
 
@@ -149,14 +154,15 @@ impl<D: Disk, I: Index> Store<D, I> {
                 ControlFlow::Break(())
             })
         });
+
         scanned
             .map_err(StoreError::from)
             .and(visited)
             .inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Call it before and after a scan: a gap is recorded before its keys vanish, and closed after
-    /// they are back.
+    /// Fails if the range overlaps a gap. A scan calls this before and after it reads, because a
+    /// gap is recorded before its keys vanish, and closed after they are back.
     fn refuse_lost(
         &self,
         partition: PartitionId,
@@ -203,11 +209,11 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 /// Runs an index scan and decodes each entry. Stops at the first damaged one.
-fn whole(
+fn scan_decoded(
     visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
 ) -> Result<(), StoreError> {
-    let mut bad = None;
+    let mut damage = None;
     scan(&mut |key, bytes| {
         // The object's checksum covers its key. Only the scrub also hashes each key to check its
         // partition.
@@ -215,14 +221,14 @@ fn whole(
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),
             Err(error) => {
-                bad = Some(StoreError::Corrupt {
+                damage = Some(StoreError::Corrupt {
                     detail: format!("key {}: {error}", key.user_key().escape_ascii()),
                 });
                 ControlFlow::Break(())
             }
         }
     })?;
-    bad.map_or(Ok(()), Err)
+    damage.map_or(Ok(()), Err)
 }
 
 /// The exclusive upper bound of a partition's keys.

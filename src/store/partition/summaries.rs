@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use self::due::{DueIndex, Rows};
+use self::due::{DueChanges, DueIndex};
 use self::saved::{Saved, SummaryFile};
 use self::scrub::{Pass, Scan};
 use crate::index::position::IndexPosition;
@@ -35,7 +35,7 @@ mod tests;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Before {
     Known(Option<Footprint>),
-    /// It must be read from the index.
+    /// The old version is unknown, and must be read from the index.
     Unknown,
 }
 
@@ -53,17 +53,17 @@ impl Delta {
     }
 }
 
-/// What readers see. Its lock is never held across disk access.
-struct Published {
+/// The state that readers see. Its lock is never held across disk access.
+struct PublishedState {
     /// A partition is missing until the scrub has rebuilt its summary.
     summaries: BTreeMap<PartitionId, Summary>,
     changed_at: [Option<Instant>; PARTITIONS],
     pass: Pass,
 }
 
-/// Its lock makes a change of the index and of the summaries one step.
+/// The state of the writer. Its lock makes a change of the index and of the summaries one step.
 #[derive(Default)]
-struct Writer {
+struct SummaryWriter {
     /// The first journal group that the summaries do not include.
     next_group: u64,
     /// What the index itself holds. During a replay it may be behind the summaries.
@@ -74,12 +74,12 @@ struct Writer {
 /// Keeps every other writer out of the index during a repair.
 pub(super) struct Repairing<'a> {
     summaries: &'a Summaries,
-    writer: MutexGuard<'a, Writer>,
+    writer: MutexGuard<'a, SummaryWriter>,
 }
 
 pub struct Summaries {
-    writer: Mutex<Writer>,
-    published: RwLock<Published>,
+    writer: Mutex<SummaryWriter>,
+    published: RwLock<PublishedState>,
     due: DueIndex,
     file: SummaryFile,
     /// Bytes by which objects have shrunk since the last seal.
@@ -87,9 +87,10 @@ pub struct Summaries {
 }
 
 impl Summaries {
-    /// `dir` is that of the index. Without one, nothing is saved and there is no due index.
+    /// Loads the summaries from `dir`, the directory of the index. Without a directory, nothing is
+    /// saved and there is no due index.
     pub(super) fn open(dir: Option<&Path>, index: &impl Index) -> Result<Self, IndexError> {
-        let published = Published {
+        let published = PublishedState {
             summaries: BTreeMap::new(),
             changed_at: [None; _],
             pass: Pass::default(),
@@ -103,21 +104,18 @@ impl Summaries {
         };
 
         // The file does not describe tables with later changes.
-        match this
-            .file
-            .read()
-            .filter(|saved| index.last_change() <= saved.last_change)
-        {
+        match this.file.read() {
             Some(saved)
-                if this
-                    .due
-                    .open(saved.due_garbage_bytes, &saved.due_unflushed.0) =>
+                if index.last_change() <= saved.last_change
+                    && this
+                        .due
+                        .open(saved.due_garbage_bytes, &saved.due_unflushed.0) =>
             {
                 index.restore_garbage(saved.garbage_bytes);
-                *this.writer.get_mut() = Writer {
+                *this.writer.get_mut() = SummaryWriter {
                     next_group: saved.next_group,
                     scan: saved.scan,
-                    ..Writer::default()
+                    ..SummaryWriter::default()
                 };
                 this.published.get_mut().summaries = saved.summaries.into_owned();
                 this.published.get_mut().pass = saved.pass;
@@ -177,10 +175,8 @@ impl Summaries {
                 Before::Known(old) => Ok(old),
                 Before::Unknown => read_footprint(index, &key),
             };
-            match (
-                old,
-                object.as_deref().map(Footprint::of_verified).transpose(),
-            ) {
+            let new = object.as_deref().map(Footprint::of_verified).transpose();
+            match (old, new) {
                 (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
                 // The rebuild reports the damage, if any is left.
                 (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
@@ -189,9 +185,12 @@ impl Summaries {
 
         index.apply_shared(changes)?;
         if let Some(next_group) = next_group {
-            (writer.next_group, writer.position.next_group) = (next_group, next_group);
+            writer.next_group = next_group;
+            writer.position.next_group = next_group;
         }
+
         self.count(writer, index, &deltas)?;
+
         if index.is_full() {
             self.save_and_seal(writer, index)
         } else {
@@ -215,14 +214,15 @@ impl Summaries {
         }
     }
 
+    /// Adds changes that the index has applied to the summaries, the scrub and the due index.
     fn count(
         &self,
-        writer: &mut Writer,
+        writer: &mut SummaryWriter,
         index: &impl Index,
         deltas: &[Delta],
     ) -> Result<(), IndexError> {
         let now = time::mono();
-        let mut rows = Rows::default();
+        let mut rows = DueChanges::default();
         let mut freed_bytes = 0;
 
         let mut published = self.published.write();
@@ -264,8 +264,8 @@ impl Summaries {
         }
     }
 
-    /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has
-    /// written it.
+    /// Applies a journal group during the replay. `is_foreign` means that a release that keeps no
+    /// summaries wrote it.
     pub(super) fn replay(
         &self,
         index: &impl Index,
@@ -312,9 +312,13 @@ impl Summaries {
         self.save_and_seal(writer, index)
     }
 
-    fn save_and_seal(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
-        // Otherwise an idle node would write a table at each checkpoint, which a full disk would
-        // fail.
+    fn save_and_seal(
+        &self,
+        writer: &mut SummaryWriter,
+        index: &impl Index,
+    ) -> Result<(), IndexError> {
+        // The position is recorded only with other changes. Otherwise an idle node would write a
+        // table at each checkpoint, which would fail on a full disk.
         if index.has_unsealed_changes() {
             index.record_position(writer.position);
         }
@@ -324,8 +328,9 @@ impl Summaries {
         Ok(())
     }
 
-    /// Fails only if an outdated file can be neither replaced nor removed.
-    fn save(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
+    /// Writes the summaries to their file. Fails only if an outdated file can be neither replaced
+    /// nor removed.
+    fn save(&self, writer: &mut SummaryWriter, index: &impl Index) -> Result<(), IndexError> {
         self.or_discard(writer, self.due.flush())?;
 
         let published = self.published.read();
@@ -345,10 +350,11 @@ impl Summaries {
         self.file.write(&bytes)
     }
 
-    /// A failure of the due index must not stop the main index.
+    /// Discards the summaries if `result` is an error, because a failure of the due index must not
+    /// stop the main index.
     fn or_discard(
         &self,
-        writer: &mut Writer,
+        writer: &mut SummaryWriter,
         result: Result<(), IndexError>,
     ) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
@@ -356,12 +362,14 @@ impl Summaries {
         self.discard(writer)
     }
 
-    fn invalidate(&self, writer: &mut Writer, partition: PartitionId) {
+    /// Drops one partition's summary, so that the scrub rebuilds it.
+    fn invalidate(&self, writer: &mut SummaryWriter, partition: PartitionId) {
         writer.scan.take_if(|scan| scan.partition == partition);
         self.published.write().summaries.remove(&partition);
     }
 
-    fn discard(&self, writer: &mut Writer) -> Result<(), IndexError> {
+    /// Drops all summaries, their file and the due index, so that the scrub rebuilds them.
+    fn discard(&self, writer: &mut SummaryWriter) -> Result<(), IndexError> {
         writer.scan = None;
         self.published.write().summaries.clear();
         self.file.remove()?;
@@ -440,8 +448,9 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
     SummaryFile::new(Some(dir))?.remove()
 }
 
-impl Writer {
-    /// A checkpoint of the journal may skip one empty group.
+impl SummaryWriter {
+    /// Whether `group` follows the last counted group. A checkpoint of the journal may skip one
+    /// empty group.
     fn continues_at(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }

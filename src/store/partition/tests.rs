@@ -103,10 +103,10 @@ impl Rig {
         }
     }
 
-    fn open(&self, index: MemoryIndex, newborn: bool) -> Store<GatedDisk, MemoryIndex> {
+    fn open(&self, index: MemoryIndex, is_first_start: bool) -> Store<GatedDisk, MemoryIndex> {
         self.open_sized(
             index,
-            newborn,
+            is_first_start,
             Sizes {
                 first_segment: 64 * 1024,
                 segment: 64 * 1024,
@@ -117,7 +117,7 @@ impl Rig {
     fn open_sized(
         &self,
         index: MemoryIndex,
-        newborn: bool,
+        is_first_start: bool,
         sizes: Sizes,
     ) -> Store<GatedDisk, MemoryIndex> {
         let disk = Arc::new(GatedDisk(
@@ -127,7 +127,7 @@ impl Rig {
         let owner = Owner {
             cluster: ClusterId(1),
             node: NodeId(1),
-            newborn,
+            is_first_start,
         };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         open::open(disk, sizes, index, owner, on_poison).unwrap().0
@@ -200,7 +200,7 @@ fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
         .update(&place("a"), |_, _| Decision::Confirm(()))
         .unwrap();
     let mut confirmed = confirmed.expect("the new value is not durable yet");
-    assert!(confirmed.own.try_recv().is_err());
+    assert!(confirmed.record_ack.try_recv().is_err());
     rig.gate.set(false);
     first.durable_blocking().unwrap();
     confirmed.durable_blocking().unwrap();
@@ -296,7 +296,7 @@ fn proofs_that_are_held_back_cost_nothing_but_a_replay() {
         let rig = Rig::new();
         let store = rig.open(MemoryIndex::default(), true);
         put(&store, "a", "x").durable_blocking().unwrap();
-        store.progress().hold_proofs(held);
+        store.progress().suspend_checkpoints(held);
         store.progress().settle();
         store.close();
         drop(store);
@@ -385,7 +385,7 @@ fn large(owner: u64, bytes: usize) -> Object {
 fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() {
     let rig = Rig::new();
     let largest = RECORD_BYTES_MAX - 1024;
-    let open = |newborn| rig.open_sized(MemoryIndex::default(), newborn, SIZES);
+    let open = |is_first_start| rig.open_sized(MemoryIndex::default(), is_first_start, SIZES);
     let store = open(true);
     let key = place("a");
     let owners = u64::from(REPLICAS_MAX);
@@ -447,7 +447,7 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
     });
     std::assert_matches!(refused, Some(StoreError::NoSpace), "{refused:?}");
     rig.gate.full.store(false, Ordering::Relaxed);
-    assert!(store.is_burnt());
+    assert!(store.is_actor_blocked());
     // Its next dot would claim the one that is not here, though another owner may have it.
     let next = store.update(&place("a"), |old, _| {
         Decision::Store(Arc::new(old.unwrap().clone()), ())
@@ -457,12 +457,12 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
     let other = Object::default();
     assert!(store.merge(&place("c"), &other, Kind::Siblings, 0).is_ok());
     assert_eq!(read(&store, "a").as_deref(), Some("first"));
-    let burnt = store.actor();
+    let is_actor_blocked = store.actor();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
     runtime.block_on(store.renew()).unwrap();
-    assert!(store.actor() != burnt && !store.is_burnt());
+    assert!(store.actor() != is_actor_blocked && !store.is_actor_blocked());
     put(&store, "a", "second").durable_blocking().unwrap();
     store.close();
 }
@@ -495,7 +495,7 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
         Err(StoreError::Corrupt { .. }),
         "never silently a part"
     );
-    let met = store.damage().met();
+    let met = store.damage().summary();
     assert!(
         met.times >= 2
             && met

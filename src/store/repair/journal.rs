@@ -18,7 +18,7 @@ use crate::data_dir;
 use crate::disk::FsDisk;
 use crate::index::directory;
 use crate::journal::log::Log;
-use crate::journal::recovery::{self, Birth};
+use crate::journal::recovery::{self, JournalIdentity};
 use crate::journal::salvage::{self, Salvage};
 use crate::journal::{JournalError, format, superblock};
 use crate::partition::fields::indexer;
@@ -33,8 +33,8 @@ use ringfort_proto::kv::object::Object;
 const UNFINISHED: &str = "rebuild";
 const FRESH: &str = "fresh";
 
-/// Unknown writes between two that are readable. The times are those of their versions, in wall
-/// milliseconds.
+/// An interval of lost writes between two readable ones. The bounds are the times of the readable
+/// writes' versions, in wall milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostWrites {
     pub after_ms: Option<u64>,
@@ -54,7 +54,8 @@ pub struct JournalRepair {
 }
 
 impl JournalRepair {
-    /// `None` if the journal opens as it is. The index must have tables, or have been replaced.
+    /// Returns `None` if the journal needs no repair. The index must have tables, or have been
+    /// replaced.
     pub fn plan(journal: &Path, index: &Path) -> Result<Option<Self>, OpenError> {
         let checkpoint = open::checkpoint_of(journal);
         let (position, is_exact) = super::position_of_index(index, checkpoint)?;
@@ -116,7 +117,8 @@ impl JournalRepair {
     }
 
     fn collect(&mut self, mut salvage: Salvage) {
-        let end = End::of(&salvage, self.first_group);
+        let end = JournalEnd::of(&salvage, self.first_group);
+
         let earlier = salvage
             .groups
             .range(..self.first_group)
@@ -134,28 +136,27 @@ impl JournalRepair {
                         before_ms: None,
                     });
                 }
-                remnant
-                    .into_iter()
-                    .flatten()
-                    .for_each(|bytes| self.add_unverified(bytes));
+                for bytes in remnant.into_iter().flatten() {
+                    self.add_unverified(bytes);
+                }
                 continue;
             };
 
             // A copy from another node can be much older than the writes around it.
-            if let Some(ms) = records
-                .iter()
-                .filter_map(|bytes| time_of(bytes))
-                .max()
-                .filter(|ms| Some(*ms) >= last_ms)
-            {
-                self.lost_writes
-                    .extend(open_loss.take().map(|loss| LostWrites {
-                        before_ms: Some(ms),
+            let newest_ms = records.iter().filter_map(|bytes| time_of(bytes)).max();
+            if newest_ms.is_some() && newest_ms >= last_ms {
+                if let Some(loss) = open_loss.take() {
+                    self.lost_writes.push(LostWrites {
+                        before_ms: newest_ms,
                         ..loss
-                    }));
-                last_ms = Some(ms);
+                    });
+                }
+                last_ms = newest_ms;
             }
-            records.into_iter().for_each(|bytes| self.add(bytes));
+
+            for bytes in records {
+                self.add(bytes);
+            }
         }
 
         if end.is_lost {
@@ -204,7 +205,7 @@ impl JournalRepair {
         data_dir::make(&unfinished).map_err(io)?;
 
         let tag = rng::nonzero_u64().map_err(io)?;
-        let birth = Birth {
+        let identity = JournalIdentity {
             cluster: owner.cluster,
             node: owner.node,
             generation: self.generation,
@@ -213,14 +214,14 @@ impl JournalRepair {
         let mut log = recovery::create_at(
             Arc::new(FsDisk::new(unfinished.clone())),
             SIZES,
-            birth,
+            identity,
             self.first_group,
         )?;
         append_all(&mut log, &self.records)?;
         log.close()?;
         copy_other_files(journal, &unfinished).map_err(io)?;
 
-        // Both rely on a replay of the same groups as before.
+        // The field indexes and the summaries rely on a replay of the same groups as before.
         if !self.is_derived_data_current {
             indexer::remove_tree(&index.join(open::FIELDS_DIR))?;
             super::advance_position(index, open::checkpoint_of(journal), self.first_group)?;
@@ -234,13 +235,13 @@ impl JournalRepair {
 }
 
 /// Where a damaged journal ends.
-struct End {
+struct JournalEnd {
     next_group: u64,
     /// Whether later groups may have existed.
     is_lost: bool,
 }
 
-impl End {
+impl JournalEnd {
     fn of(salvage: &Salvage, first_group: u64) -> Self {
         let last_seen = salvage
             .groups
@@ -305,7 +306,7 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
     Ok(())
 }
 
-/// The marks and other notes of the node share the journal's directory.
+/// Copies the marks and the node's other state files, which share the journal's directory.
 fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -339,8 +340,8 @@ pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
         Some(data_dir::set_aside(journal)?)
     };
     fs::rename(&fresh, journal)?;
-    journal
-        .parent()
-        .map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())?;
+    if let Some(parent) = journal.parent() {
+        fs::File::open(parent)?.sync_all()?;
+    }
     Ok(aside)
 }

@@ -16,7 +16,7 @@ use crate::disk::FsDisk;
 use crate::index::chunks::check::CheckId;
 use crate::journal::{JournalError, recovery};
 use crate::partition::open::{self, DiskStore, OpenError, Owner, SIZES};
-use crate::partition::summaries::scrub::Outcome;
+use crate::partition::summaries::scrub::ScrubOutcome;
 use crate::partition::{Decision, StoreError};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, ClusterId, NodeId, PartitionId};
@@ -30,7 +30,7 @@ use ringfort_proto::kv::strong::cell::{self, Ballot};
 const OWNER: Owner = Owner {
     cluster: ClusterId(1),
     node: NodeId(1),
-    newborn: false,
+    is_first_start: false,
 };
 const BUCKET: BucketId = BucketId(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ impl Site {
 
         let store = site
             .open_as(Owner {
-                newborn: true,
+                is_first_start: true,
                 ..OWNER
             })
             .unwrap();
@@ -119,7 +119,7 @@ impl Site {
     /// Ends without a checkpoint, as a kill does.
     fn run_and_crash(&mut self, work: impl FnOnce(&mut Self, &DiskStore)) {
         self.run(|site, store| {
-            store.progress().hold_proofs(true);
+            store.progress().suspend_checkpoints(true);
             work(site, store);
         });
     }
@@ -147,7 +147,7 @@ impl Site {
         fs::remove_dir_all(self.path("journal")).unwrap();
         fs::create_dir(self.path("journal")).unwrap();
 
-        let birth = recovery::Birth {
+        let birth = recovery::JournalIdentity {
             cluster: old.cluster,
             node: old.node,
             generation: 1,
@@ -255,7 +255,7 @@ fn copy_files(from: &Path, to: &Path) {
 
 fn scrub(store: &DiskStore) {
     for partition in PartitionId::all() {
-        while store.scrub_page(partition, &|_| true).unwrap().0 == Outcome::Unfinished {}
+        while store.scrub_page(partition, &|_| true).unwrap().0 == ScrubOutcome::Unfinished {}
     }
 }
 

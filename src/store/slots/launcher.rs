@@ -1,8 +1,9 @@
 //! Records which release takes the place of the installed program.
 //!
-//! The worker writes `slots/settled` once the way back from its release is closed. A launcher of an
-//! older release then writes `slots/launcher.json`, and executes that slot's program. The installed
-//! program reads both files for as long as it is installed, so their formats may only gain fields.
+//! The worker writes `slots/settled` once its release can no longer be rolled back. A launcher of
+//! an older release then writes `slots/launcher.json`, and executes that slot's program. The
+//! installed program reads both files for as long as it is installed, so their formats may only
+//! gain fields.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,8 @@ impl Takeover {
         })
     }
 
-    /// `None` if the file is missing or unreadable. The launcher writes it again at its next start.
+    /// Returns `None` if the file is missing or unreadable. The launcher writes it again at its
+    /// next start.
     pub fn read(data: &Path) -> Option<Self> {
         let takeover: Self = serde_json::from_slice(&fs::read(takeover_path(data)).ok()?).ok()?;
         release::is_one(&takeover.release).then_some(takeover)
@@ -51,13 +53,13 @@ impl Takeover {
         fs::remove_file(takeover_path(data))
     }
 
-    /// Whether the slot still has the very file that the launcher has executed.
+    /// Whether the slot still has the same file that the launcher executed.
     pub fn is_intact(&self, data: &Path) -> bool {
         Self::new(data, &self.release, self.installed.clone()).is_ok_and(|now| now == *self)
     }
 }
 
-/// The last release from which there is no way back.
+/// Returns the last release that can no longer be rolled back.
 pub fn settled(data: &Path) -> Option<String> {
     fs::read_to_string(settled_path(data))
         .ok()

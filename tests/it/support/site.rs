@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ringfort::cli::client::Client;
-use ringfort::proto::site::exchange::{self, Call, Frame, Wanted};
+use ringfort::proto::site::exchange::{self, Call, ChangedKey, Frame};
 use ringfort::proto::site::invite::{self, Code};
 use serde_json::{Value, json};
 
@@ -122,7 +122,7 @@ pub async fn a_late_parcel_is_read_again() {
     };
     let read = |bucket: &str| {
         let key = ringfort::base::codec::Blob("k".into());
-        Call::Read(vec![Wanted {
+        Call::Read(vec![ChangedKey {
             bucket: bucket.to_owned(),
             key,
             dots: Vec::new(),

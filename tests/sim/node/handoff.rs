@@ -13,7 +13,7 @@ use crate::node::job::Work;
 use crate::node::{Job, Node, Then};
 use crate::wire::{Ask, Tell};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::cluster::handoff::{Effect, Here, Pull};
+use ringfort_proto::cluster::handoff::{Effect, LocalCopy, Pull};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell::Cell;
@@ -66,14 +66,14 @@ impl Node {
             }
             let from = self.nearest(io, sources.from());
             let here = match self.pulls.get(&partition) {
-                _ if assignment.now.is_synced(self.id) => Here::All,
-                Some(before) => before.pull.here(),
-                None => Here::Nothing,
+                _ if assignment.now.is_synced(self.id) => LocalCopy::All,
+                Some(before) => before.pull.local_copy(),
+                None => LocalCopy::Nothing,
             };
             let pull = Pull::new(self.id, from, here);
             self.pulls.insert(partition, Pulling { sources, pull });
             if !self.see_whether_enough(io, partition) {
-                self.pull_on(io, partition, |pull, now_ms| pull.go_on(now_ms));
+                self.pull_on(io, partition, |pull, now_ms| pull.start_next_source(now_ms));
             }
         }
     }
@@ -95,26 +95,26 @@ impl Node {
         {
             let epoch = pulling.sources.epoch;
             let (from, question, ask) = match effect {
-                Effect::AskObjects {
+                Effect::RequestObjects {
                     from,
-                    question,
+                    request_id: question,
                     after,
                 } => (from, question, Ask::PageOfObjects(partition, after)),
-                Effect::AskDigests {
+                Effect::RequestDigests {
                     from,
-                    question,
+                    request_id: question,
                     after,
                 } => (from, question, Ask::PageOfDigests(partition, after)),
-                Effect::AskThese {
+                Effect::RequestDiffering {
                     from,
-                    question,
+                    request_id: question,
                     keys,
                 } => (from, question, Ask::These(partition, keys)),
                 Effect::Merged { .. } => {
                     if !self.see_whether_enough(io, partition)
                         && let Some(pulling) = self.pulls.get_mut(&partition)
                     {
-                        pulling.pull.go_on(now_ms);
+                        pulling.pull.start_next_source(now_ms);
                     }
                     continue;
                 }

@@ -82,7 +82,7 @@ impl Node {
             .filter(|other| *other != me)
         {
             let asked = |number: &usize| {
-                exchange::asks(me, other, io.partition_of[*number])
+                exchange::starts_comparison(me, other, io.partition_of[*number])
                     && self.shares(io, view, other, *number)
             };
             let mut partitions: Vec<_> = (0..io.partition_of.len())
@@ -288,9 +288,11 @@ impl Node {
         effect: Effect<KeyId>,
     ) {
         let (question, asked, ask) = match effect {
-            Effect::AskLeaves { question } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            Effect::AskDigests {
-                question,
+            Effect::RequestLeaves {
+                request_id: question,
+            } => (question, Asked::Leaves, Ask::Leaves(partition)),
+            Effect::RequestDigests {
+                request_id: question,
                 scope: Scope { leaves, .. },
                 after,
             } => (
@@ -298,15 +300,22 @@ impl Node {
                 Asked::Digests(leaves, after),
                 Ask::PageOfLeaves(partition, leaves, after),
             ),
-            Effect::LookAgain { question, keys } => (
+            Effect::Recheck {
+                request_id: question,
+                keys,
+            } => (
                 question,
                 Asked::Again(keys.clone()),
                 Ask::DigestsOf(partition, keys),
             ),
-            Effect::Bring { question, keys } => {
-                (question, Asked::Objects, Ask::These(partition, keys))
-            }
-            Effect::Send { question, keys } => {
+            Effect::Fetch {
+                request_id: question,
+                keys,
+            } => (question, Asked::Objects, Ask::These(partition, keys)),
+            Effect::Send {
+                request_id: question,
+                keys,
+            } => {
                 return self.send_differing(io, other, partition, question, keys);
             }
         };
@@ -370,7 +379,7 @@ impl Node {
                 };
                 let now: BTreeMap<KeyId, Pair> = keys.iter().map(|key| (*key, pair(key))).collect();
                 self.compare_on(io, other, partition, |core, now_ms| {
-                    core.looked_again(question, &now, now_ms)
+                    core.rechecked(question, &now, now_ms)
                 });
             }
             (Asked::Objects, Tell::Objects(objects, _)) => {

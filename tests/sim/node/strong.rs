@@ -16,7 +16,9 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, Surroundings};
+use ringfort_proto::kv::strong::operation::{
+    OpRetention, Operation, Outcome, ProposalContext, Request,
+};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
@@ -213,12 +215,12 @@ impl Node {
             },
             wall_ms: self.wall_ms(io),
             above: purged.max(Some(promised)),
-            keeping: Keeping {
+            keeping: OpRetention {
                 memory: self.memory(io),
                 proposal_ms: io.strong.proposal_ms,
                 name_ms,
             },
-            around: Surroundings {
+            around: ProposalContext {
                 sink: self.view(io).sinks.last(),
                 time: ClusterTime::agreed(self.wall_ms(io)),
             },

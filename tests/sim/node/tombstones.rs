@@ -65,7 +65,7 @@ impl Node {
     }
 
     fn is_tombstone(&self, io: &Io, object: &Object) -> bool {
-        purge::may_go(object, self.memory(io), Time::right(self.wall_ms(io)))
+        purge::may_purge(object, self.memory(io), Time::right(self.wall_ms(io)))
     }
 
     /// Whether this node holds a tombstone that it could do without for a while; for the end of a
@@ -77,7 +77,7 @@ impl Node {
             ..memory
         };
         let object = self.disk.durable.objects[number].as_ref();
-        object.is_some_and(|object| purge::may_go(object, then, Time::right(self.wall_ms(io))))
+        object.is_some_and(|object| purge::may_purge(object, then, Time::right(self.wall_ms(io))))
     }
 
     /// Whether tombstones are on their way out at this node's word.
@@ -172,7 +172,7 @@ impl Node {
             .and_then(Purge::poll_effect)
         {
             match effect {
-                Effect::Ask {
+                Effect::RequestAgreement {
                     to,
                     floor,
                     tombstones,
@@ -192,7 +192,7 @@ impl Node {
                     }
                 }
                 Effect::Remove { tombstones } => drop(self.remove(io, &tombstones, None)),
-                Effect::Tell {
+                Effect::RequestRemoval {
                     to,
                     floor,
                     tombstones,

@@ -239,7 +239,7 @@ impl Node {
         let watched = &mut self.watch.buckets[bucket];
         if watched
             .tracker
-            .read_ended(&key, context.as_ref(), io.now_ms())
+            .finish_read(&key, context.as_ref(), io.now_ms())
         {
             watched.audience.publish(
                 &key.0,

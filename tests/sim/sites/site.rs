@@ -22,13 +22,13 @@ use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{
     Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update,
 };
-use ringfort_proto::site::exchange::{self, Floors, Parcel, Wanted};
+use ringfort_proto::site::exchange::{self, ChangedKey, Floors, Parcel};
 use ringfort_proto::site::first_link::Contents;
 use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};
 
 const MEMORY: Memory = Memory {
     now_ms: 0,
-    just_begun: false,
+    has_just_started: false,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub fn kind_of(bucket: &str) -> Kind {
         .1
 }
 
-pub fn is_named(wanted: &Wanted, (bucket, key): Name) -> bool {
+pub fn is_named(wanted: &ChangedKey, (bucket, key): Name) -> bool {
     wanted.bucket == bucket && *wanted.key.0 == *key.as_bytes()
 }
 
@@ -266,7 +266,7 @@ impl Site {
 
     pub fn pack(&self, entries: &[Entry]) -> Parcel {
         let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
-        let wanted = |name: Name| Wanted {
+        let wanted = |name: Name| ChangedKey {
             bucket: name.0.to_owned(),
             key: blob(name.1),
             dots: Vec::new(),
@@ -304,7 +304,7 @@ impl Site {
         let is_unsent = self.is_copying || self.log.iter().any(|entry| entry.name == name);
         let may_go = |object: &Object| {
             let is_kept = is_linked && exchange::tombstone_kept_ms(object, now_ms) > 0;
-            purge::may_go(object, MEMORY, Time::right(now_ms)) && !is_unsent && !is_kept
+            purge::may_purge(object, MEMORY, Time::right(now_ms)) && !is_unsent && !is_kept
         };
         let Some((stamp, _)) = self
             .read(name)

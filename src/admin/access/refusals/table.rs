@@ -23,7 +23,7 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::key;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
 
 /// The credential that a request presented.
 #[derive(Debug, Clone)]
@@ -277,7 +277,7 @@ impl Refusals {
     pub async fn view(&self) -> RefusalsView {
         let (tables, unanswered) = self
             .cluster
-            .ask_all(Question::Refusals, ASK_WITHIN, async {
+            .ask_all(Question::Refusals, DIAGNOSIS_TIMEOUT, async {
                 self.local_refusal_rows()
             })
             .await;

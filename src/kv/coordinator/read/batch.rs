@@ -151,7 +151,7 @@ impl ReadBatch {
         let body = cluster
             .frame(Request::Contexts(keys), ANSWER_BUDGET)
             .encode();
-        let response = cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let response = cluster.send_request(to, Lane::Requests, body, ANSWER_BUDGET);
         self.in_flight.push(Box::pin(
             response.map(move |response| parse_responses(to, &reads, response.ok())),
         ));

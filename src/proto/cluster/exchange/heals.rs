@@ -9,7 +9,7 @@
 //! repair takes longer if its comparison failed (a lost response, a full disk), and the next round
 //! then starts another.
 
-use crate::cluster::exchange::LOOK_AGAIN_MS;
+use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{
     COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY,
     SEARCH_BYTES_PER_SECOND, SETTLED_AFTER,
@@ -33,30 +33,31 @@ impl Backlog {
     /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the
     /// time until roots are next exchanged.
     pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
-        let takes = self.takes_ms();
-        let since = now_ms.saturating_sub(self.since_ms);
-        let left = match takes.checked_sub(since) {
-            Some(left) => left,
-            None => next_round_ms.saturating_add(takes),
+        let repair_ms = self.repair_duration_ms();
+        let elapsed_ms = now_ms.saturating_sub(self.since_ms);
+        let remaining_ms = match repair_ms.checked_sub(elapsed_ms) {
+            Some(remaining_ms) => remaining_ms,
+            None => next_round_ms.saturating_add(repair_ms),
         };
+
         // Only a round of roots detects that the repair is done.
-        let behind = left.saturating_sub(next_round_ms);
-        let every = millis(ROOTS_EVERY);
-        next_round_ms.saturating_add(behind.div_ceil(every).saturating_mul(every))
+        let after_round_ms = remaining_ms.saturating_sub(next_round_ms);
+        let round_ms = millis(ROOTS_EVERY);
+        next_round_ms.saturating_add(after_round_ms.div_ceil(round_ms).saturating_mul(round_ms))
     }
 
     /// The time from finding a difference until its repair has settled.
-    fn takes_ms(&self) -> u64 {
-        let turns = self.pairs.div_ceil(COMPARISONS_AT_ONCE).saturating_sub(1) as u64;
-        let at_work = self.pairs.clamp(1, COMPARISONS_AT_WORK) as u64;
-        let at_pace = |bytes: u64, a_second: u64| bytes.saturating_mul(1000) / a_second;
+    fn repair_duration_ms(&self) -> u64 {
+        let extra_rounds = self.pairs.div_ceil(COMPARISONS_AT_ONCE).saturating_sub(1) as u64;
+        let concurrency = self.pairs.clamp(1, COMPARISONS_AT_WORK) as u64;
+        let transfer_ms = |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
         [
             // Comparisons without a free slot start in a later round.
-            turns.saturating_mul(millis(ROOTS_EVERY)),
-            LOOK_AGAIN_MS,
-            at_pace(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * at_work),
+            extra_rounds.saturating_mul(millis(ROOTS_EVERY)),
+            RECHECK_DELAY_MS,
+            transfer_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),
             millis(SETTLED_AFTER),
-            at_pace(self.bytes, SEARCH_BYTES_PER_SECOND),
+            transfer_ms(self.bytes, SEARCH_BYTES_PER_SECOND),
         ]
         .into_iter()
         .fold(0, u64::saturating_add)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ended, Mode, Root, asks};
+use super::{CompareTotals, Mode, Root, starts_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 
 /// The interval between comparisons of a partition under constant writes. Its roots come from
@@ -80,16 +80,22 @@ impl Ledger {
                 .compared_ms
                 .max(copy.same_ms)
                 .is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
-        if !is_due || now_ms < copy.not_before_ms || copy.comparing || !asks(me, other, partition) {
+        if !is_due
+            || now_ms < copy.not_before_ms
+            || copy.comparing
+            || !starts_comparison(me, other, partition)
+        {
             return None;
         }
 
         copy.comparing = true;
-        Some(match settled {
-            true => Mode::Settled,
-            false if (copy.comparisons + 1).is_multiple_of(THOROUGH_EVERY) => Mode::Thorough,
-            false => Mode::Busy,
-        })
+        if settled {
+            Some(Mode::Settled)
+        } else if (copy.comparisons + 1).is_multiple_of(THOROUGH_EVERY) {
+            Some(Mode::Thorough)
+        } else {
+            Some(Mode::Busy)
+        }
     }
 
     /// Records that a comparison has found a lasting difference, and searches for its keys.
@@ -105,7 +111,7 @@ impl Ledger {
         &mut self,
         other: NodeId,
         partition: PartitionId,
-        ended: Option<Ended>,
+        ended: Option<CompareTotals>,
         pages: u32,
         now_ms: u64,
     ) {
@@ -130,10 +136,10 @@ impl Ledger {
         }
     }
 
-    /// Forgets the idle pairs that `still` rejects.
-    pub fn keep(&mut self, mut still: impl FnMut(PartitionId, NodeId) -> bool) {
+    /// Forgets the idle pairs that `should_keep` rejects.
+    pub fn keep(&mut self, mut should_keep: impl FnMut(PartitionId, NodeId) -> bool) {
         self.pairs
-            .retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
+            .retain(|(partition, other), copy| copy.comparing || should_keep(*partition, *other));
     }
 
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::ledger::{BUSY_ROOT_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
 use super::{
-    Compare, Effect, Ended, LOOK_AGAIN_MS, Mode, PAGES_PER_SAMPLE, Pair, Root, SAMPLE_AGAIN_MS,
-    asks,
+    Compare, CompareTotals, Effect, Mode, PAGES_PER_SAMPLE, Pair, RECHECK_DELAY_MS, Root,
+    SAMPLE_AGAIN_MS, starts_comparison,
 };
 use crate::cluster::merkle::{Difference, Leaves, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
@@ -26,19 +26,20 @@ fn of_two_owners_one_asks_and_each_for_half_of_the_partitions() {
         let one = NodeId(one);
         let two = NodeId(two);
         let by_one = PartitionId::all()
-            .filter(|partition| asks(one, two, *partition))
+            .filter(|partition| starts_comparison(one, two, *partition))
             .count();
-        let both = PartitionId::all()
-            .filter(|partition| asks(one, two, *partition) == asks(two, one, *partition));
+        let both = PartitionId::all().filter(|partition| {
+            starts_comparison(one, two, *partition) == starts_comparison(two, one, *partition)
+        });
         assert_eq!((by_one, both.count()), (128, 0));
-        assert!(PartitionId::all().all(|partition| !asks(one, one, partition)));
+        assert!(PartitionId::all().all(|partition| !starts_comparison(one, one, partition)));
     }
 }
 
 /// A partition for which `ME` asks.
 fn mine_to_ask() -> PartitionId {
     PartitionId::all()
-        .find(|partition| asks(ME, OTHER, *partition))
+        .find(|partition| starts_comparison(ME, OTHER, *partition))
         .unwrap()
 }
 
@@ -71,7 +72,7 @@ fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     ledger.ended(
         OTHER,
         partition,
-        Some(Ended::default()),
+        Some(CompareTotals::default()),
         0,
         6 + BUSY_ROOT_MS,
     );
@@ -81,7 +82,7 @@ fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
         "it was under way"
     );
     let other = PartitionId::all()
-        .find(|partition| asks(OTHER, ME, *partition))
+        .find(|partition| starts_comparison(OTHER, ME, *partition))
         .unwrap();
     assert!(
         ledger
@@ -114,13 +115,19 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
                 Mode::Thorough
             })
         );
-        ledger.ended(OTHER, mine_to_ask(), Some(Ended::default()), 0, now_ms);
+        ledger.ended(
+            OTHER,
+            mine_to_ask(),
+            Some(CompareTotals::default()),
+            0,
+            now_ms,
+        );
     }
 }
 
 #[test]
 fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
-    for outcome in [None, Some(Ended::default())] {
+    for outcome in [None, Some(CompareTotals::default())] {
         let mut ledger = Ledger::default();
         let mut starts = Vec::new();
         for second in 0..200 {
@@ -196,7 +203,7 @@ fn writes_in_flight_are_not_searched_for() {
         compare.handle_timeout(SAMPLE_AGAIN_MS);
         assert_eq!(
             compare.poll_effect(),
-            Some(Effect::AskLeaves { question: 2 })
+            Some(Effect::RequestLeaves { request_id: 2 })
         );
 
         compare.leaves(
@@ -206,8 +213,8 @@ fn writes_in_flight_are_not_searched_for() {
         );
         assert_eq!(
             compare.poll_effect(),
-            Some(Effect::AskDigests {
-                question: 3,
+            Some(Effect::RequestDigests {
+                request_id: 3,
                 scope: searched.scope(),
                 after: None
             })
@@ -219,14 +226,14 @@ fn writes_in_flight_are_not_searched_for() {
 fn a_search_ends_when_a_hint_has_closed_the_difference() {
     let mut compare = Compare::begin(Mode::Settled, 0);
     compare.leaves(1, some(), 0);
-    while let Some(Effect::AskDigests { question, .. }) = compare.poll_effect() {
-        compare.digests(question, [], [], Some(question), 0);
+    while let Some(Effect::RequestDigests { request_id, .. }) = compare.poll_effect() {
+        compare.digests(request_id, [], [], Some(request_id), 0);
     }
 
     compare.leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
     assert_eq!(
         (compare.outcome(), compare.pages()),
-        (Some(Ended::default()), PAGES_PER_SAMPLE)
+        (Some(CompareTotals::default()), PAGES_PER_SAMPLE)
     );
 }
 
@@ -235,13 +242,13 @@ fn what_differs_twice_is_brought_and_sent() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::AskLeaves { question: 1 })
+        Some(Effect::RequestLeaves { request_id: 1 })
     );
     compare.leaves(1, some(), 1);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::AskDigests {
-            question: 2,
+        Some(Effect::RequestDigests {
+            request_id: 2,
             scope: some().scope(),
             after: None
         })
@@ -255,8 +262,8 @@ fn what_differs_twice_is_brought_and_sent() {
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::AskDigests {
-            question: 3,
+        Some(Effect::RequestDigests {
+            request_id: 3,
             scope: some().scope(),
             after: Some(4)
         })
@@ -264,13 +271,13 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.digests(3, [(5, 50)], [], None, 3);
     assert_eq!(
         (compare.poll_effect(), compare.poll_timeout()),
-        (None, 3 + LOOK_AGAIN_MS)
+        (None, 3 + RECHECK_DELAY_MS)
     );
-    compare.handle_timeout(3 + LOOK_AGAIN_MS);
+    compare.handle_timeout(3 + RECHECK_DELAY_MS);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::LookAgain {
-            question: 4,
+        Some(Effect::Recheck {
+            request_id: 4,
             keys: vec![2, 3, 4, 5]
         })
     );
@@ -281,11 +288,11 @@ fn what_differs_twice_is_brought_and_sent() {
         (4, pair(None, Some(40))),
         (5, pair(Some(50), None)),
     ]);
-    compare.looked_again(4, &now, 9);
+    compare.rechecked(4, &now, 9);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Bring {
-            question: 5,
+        Some(Effect::Fetch {
+            request_id: 5,
             keys: vec![2, 4]
         })
     );
@@ -293,14 +300,14 @@ fn what_differs_twice_is_brought_and_sent() {
     assert_eq!(
         compare.poll_effect(),
         Some(Effect::Send {
-            question: 6,
+            request_id: 6,
             keys: vec![(2, Some(21)), (5, None)]
         })
     );
     compare.sent(6, 2, 11);
     assert_eq!(
         compare.outcome(),
-        Some(Ended {
+        Some(CompareTotals {
             differing: 3,
             brought: 2,
             sent: 2
@@ -316,7 +323,7 @@ fn what_changes_between_two_looks_is_left_alone() {
         compare.handle_timeout(SAMPLE_AGAIN_MS);
         compare.leaves(2, some(), SAMPLE_AGAIN_MS);
         compare.digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_AGAIN_MS);
-        compare.handle_timeout(SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
+        compare.handle_timeout(SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
 
         let now = BTreeMap::from([(
             1,
@@ -325,10 +332,10 @@ fn what_changes_between_two_looks_is_left_alone() {
                 theirs: Some(12),
             },
         )]);
-        compare.looked_again(4, &now, SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
+        compare.rechecked(4, &now, SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
         assert_eq!(
             compare.outcome(),
-            Some(Ended::default()),
+            Some(CompareTotals::default()),
             "a write is under way"
         );
     }
@@ -339,30 +346,30 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     compare.leaves(1, some(), 0);
     compare.digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
-    compare.handle_timeout(LOOK_AGAIN_MS);
+    compare.handle_timeout(RECHECK_DELAY_MS);
 
     let pair = |mine, theirs| Pair {
         mine: Some(mine),
         theirs: Some(theirs),
     };
-    compare.looked_again(
+    compare.rechecked(
         3,
         &BTreeMap::from([(1, pair(10, 12)), (2, pair(22, 22))]),
-        LOOK_AGAIN_MS,
+        RECHECK_DELAY_MS,
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Bring {
-            question: 4,
+        Some(Effect::Fetch {
+            request_id: 4,
             keys: vec![1]
         })
     );
 
-    compare.brought(4, 1, LOOK_AGAIN_MS);
+    compare.brought(4, 1, RECHECK_DELAY_MS);
     assert_eq!(
         compare.poll_effect(),
         Some(Effect::Send {
-            question: 5,
+            request_id: 5,
             keys: vec![(1, Some(12))]
         })
     );
@@ -373,9 +380,9 @@ fn a_comparison_whose_other_side_falls_silent_breaks_off() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     compare.refused(7);
     assert!(!compare.has_ended(), "of another question");
-    compare.handle_timeout(super::ANSWER_MS - 1);
+    compare.handle_timeout(super::RESPONSE_TIMEOUT_MS - 1);
     assert!(!compare.has_ended());
-    compare.handle_timeout(super::ANSWER_MS);
+    compare.handle_timeout(super::RESPONSE_TIMEOUT_MS);
     assert_eq!(
         (
             compare.has_ended(),
@@ -407,7 +414,7 @@ impl Two {
         self.0[side].iter().map(of).filter(behind).collect()
     }
 
-    fn compare(&mut self, page: usize) -> Ended {
+    fn compare(&mut self, page: usize) -> CompareTotals {
         let mut compare = Compare::begin(Mode::Settled, 0);
         let mut now_ms = 0;
         while !compare.has_ended() {
@@ -416,11 +423,11 @@ impl Two {
                     now_ms = compare.poll_timeout();
                     compare.handle_timeout(now_ms);
                 }
-                Some(Effect::AskLeaves { question }) => {
-                    compare.leaves(question, self.tree(0).difference(&self.tree(1)), now_ms);
+                Some(Effect::RequestLeaves { request_id }) => {
+                    compare.leaves(request_id, self.tree(0).difference(&self.tree(1)), now_ms);
                 }
-                Some(Effect::AskDigests {
-                    question,
+                Some(Effect::RequestDigests {
+                    request_id,
                     scope,
                     after,
                 }) => {
@@ -430,17 +437,17 @@ impl Two {
                     theirs.truncate(page);
                     let mut mine = self.page(0, leaves, after);
                     mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
-                    compare.digests(question, mine, theirs, last, now_ms);
+                    compare.digests(request_id, mine, theirs, last, now_ms);
                 }
-                Some(Effect::LookAgain { question, keys }) => {
+                Some(Effect::Recheck { request_id, keys }) => {
                     let pair = |key: &u8| Pair {
                         mine: self.0[0].get(key).copied(),
                         theirs: self.0[1].get(key).copied(),
                     };
                     let now = keys.iter().map(|key| (*key, pair(key))).collect();
-                    compare.looked_again(question, &now, now_ms);
+                    compare.rechecked(request_id, &now, now_ms);
                 }
-                Some(Effect::Bring { question, keys }) => {
+                Some(Effect::Fetch { request_id, keys }) => {
                     let mut changed = 0;
                     for key in keys {
                         let theirs = self.0[1][&key];
@@ -448,9 +455,9 @@ impl Two {
                         changed += usize::from(theirs > *mine);
                         *mine = theirs.max(*mine);
                     }
-                    compare.brought(question, changed, now_ms);
+                    compare.brought(request_id, changed, now_ms);
                 }
-                Some(Effect::Send { question, keys }) => {
+                Some(Effect::Send { request_id, keys }) => {
                     let mut count = 0;
                     for (key, theirs) in keys {
                         let mine = self.0[0][&key];
@@ -459,7 +466,7 @@ impl Two {
                             count += 1;
                         }
                     }
-                    compare.sent(question, count, now_ms);
+                    compare.sent(request_id, count, now_ms);
                 }
             }
         }
@@ -484,7 +491,7 @@ proptest! {
         prop_assert_eq!(two.compare(page).differing, differing);
         prop_assert_eq!(&two.0[0], &all);
         prop_assert_eq!(&two.0[1], &all);
-        prop_assert_eq!(two.compare(page), Ended::default(), "silent when nothing differs");
+        prop_assert_eq!(two.compare(page), CompareTotals::default(), "silent when nothing differs");
     }
 }
 
@@ -492,7 +499,7 @@ proptest! {
 fn roots_of_what_was_never_compared_are_compared() {
     let mut ledger = Ledger::default();
     let begins = ledger.roots(ME, OTHER, SLOT, (root(1, false), root(2, false)), 0);
-    assert_eq!(begins.is_some(), asks(ME, OTHER, SLOT));
+    assert_eq!(begins.is_some(), starts_comparison(ME, OTHER, SLOT));
 }
 
 #[test]
@@ -519,7 +526,7 @@ fn how_long_the_last_difference_lasted_is_known_once_both_are_the_same() {
         "since it was found first"
     );
     roots(4, 3, 30_000);
-    ledger.ended(OTHER, SLOT, Some(Ended::default()), 0, 31_000);
+    ledger.ended(OTHER, SLOT, Some(CompareTotals::default()), 0, 31_000);
     assert_eq!(
         ledger.healed_ms(),
         Some(9_000),

@@ -7,9 +7,10 @@ use rand_core::Rng;
 
 use crate::cluster::member::identity::Id;
 
-/// Timers of the protocol. Each is handed back once, in order.
+/// Holds the timers of the protocol. Each is returned once, in order.
 #[derive(Default)]
 pub(super) struct Timers {
+    /// The key is the due time, the rank among timers due together, and the insertion number.
     due: BTreeMap<(u64, u8, u64), Timer<Id>>,
     count: u64,
 }
@@ -27,6 +28,7 @@ impl Timers {
             | Timer::PeriodicGossip(_)
             | Timer::RemoveDown(_) => 2,
         };
+
         self.count = self.count.wrapping_add(1);
         self.due.insert((due_ms, rank, self.count), timer);
     }
@@ -43,7 +45,7 @@ impl Timers {
     }
 
     /// Postpones all timers after this node was paused.
-    pub(super) fn put_off(&mut self, by_ms: u64) {
+    pub(super) fn postpone(&mut self, by_ms: u64) {
         let due = std::mem::take(&mut self.due);
         self.due = due
             .into_iter()
@@ -52,7 +54,7 @@ impl Timers {
     }
 }
 
-/// A random value between `ms / 2` and `ms`.
+/// Returns a random value between `ms / 2` and `ms`.
 pub(super) fn jitter(rng: &mut impl Rng, ms: u64) -> u64 {
     ms / 2 + rng.next_u64() % (ms / 2 + 1)
 }

@@ -16,9 +16,9 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// Addresses a node that has not been heard yet. Any of its runs accepts messages for this
-    /// identity.
-    pub(super) fn unheard(node: NodeId) -> Self {
+    /// Addresses a node from which no message has arrived yet. Any of its runs accepts messages for
+    /// this identity.
+    pub(super) fn any_run(node: NodeId) -> Self {
         Self {
             node,
             start: 0,

@@ -53,14 +53,16 @@ pub struct News {
     pub durable_positions: Option<DurablePositions>,
     /// `None` before the first scan.
     pub digests: Option<Digests>,
-    /// Its wall clock when it sent the message, in milliseconds; 0 before the first reading.
+    /// The node's wall clock when it sent the message, in milliseconds, or 0 before the first
+    /// reading.
     pub wall_ms: u64,
     /// The alarms that the node raises about itself.
     pub alarms: CodeSet,
 }
 
 impl News {
-    /// Whether the sender is too old to be a peer. A node's first report names no release.
+    /// Whether the sender is too old to be a peer. A node's first report names no release, and is
+    /// not rejected.
     pub fn is_unsupported(&self) -> bool {
         release::is_one(&self.release) && !release::is_supported(&self.release)
     }
@@ -71,13 +73,14 @@ impl News {
 pub struct Digests {
     /// The last control command that `control` and `layout` include.
     pub applied: u64,
-    /// Of the control state. Different digests at the same index mean different histories.
+    /// The digest of the control state. Different digests at the same index mean different
+    /// histories.
     pub control: u64,
-    /// Of the layout, which is part of the control state.
+    /// The digest of the layout, which is part of the control state.
     pub layout: u64,
-    /// Of the members, and whether this node sees each as up.
+    /// The digest of the members, and of whether this node sees each as up.
     pub members: u64,
-    /// Of all data that the node owns; `None` before the first full scan.
+    /// The digest of all data that the node owns, or `None` before the first full scan.
     pub data: Option<u64>,
     /// Pairs of a partition and another owner that differ.
     pub differing: u32,
@@ -121,7 +124,7 @@ pub enum Goodbye {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) start: u64,
-    /// Rises with every change.
+    /// This number rises with every change of the record.
     pub(super) seq: u64,
     pub(super) goodbye: Option<Goodbye>,
     pub(super) news: News,
@@ -163,12 +166,13 @@ pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
 
 /// Reverses [`stamp`]. A message from an earlier release has no stamp and gets 0.
 pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
-    let rest = bytes
-        .strip_prefix(&[STAMPED])
-        .and_then(<[u8]>::split_first_chunk::<8>);
-    rest.map_or((0, bytes), |(stamp, message)| {
+    if let Some(rest) = bytes.strip_prefix(&[STAMPED])
+        && let Some((stamp, message)) = rest.split_first_chunk::<8>()
+    {
         (u64::from_le_bytes(*stamp), message)
-    })
+    } else {
+        (0, bytes)
+    }
 }
 
 pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<u8> {
@@ -188,21 +192,26 @@ pub(super) fn decode(
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
         return Err(Ignored::Size);
     }
+
     let (version, rest) = bytes.split_first().ok_or(Ignored::Size)?;
     if *version != VERSION {
         return Err(Ignored::Version);
     }
-    let (theirs, rest) = rest.split_first_chunk::<16>().ok_or(Ignored::Size)?;
-    if u128::from_le_bytes(*theirs) != cluster.0 {
+    let (sender_cluster, rest) = rest.split_first_chunk::<16>().ok_or(Ignored::Size)?;
+    if u128::from_le_bytes(*sender_cluster) != cluster.0 {
         return Err(Ignored::Foreign);
     }
+
     let Ok((record, packet)) = postcard::take_from_bytes::<Record>(rest) else {
         return Err(Ignored::Malformed);
     };
-    let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
-    if record.news.release.len() > RELEASE_BYTES_MAX || !record.news.release.chars().all(named) {
+    let is_release_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
+    if record.news.release.len() > RELEASE_BYTES_MAX
+        || !record.news.release.chars().all(is_release_char)
+    {
         return Err(Ignored::Malformed);
     }
+
     if packet.len() > SWIM_PACKET_BYTES {
         return Err(Ignored::Size);
     }

@@ -231,7 +231,9 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
         release: release.to_owned(),
         ..News::default()
     };
-    world.on(NodeId(3), |member, now| member.tell(runs("0.0.1"), now));
+    world.on(NodeId(3), |member, now| {
+        member.set_report(runs("0.0.1"), now)
+    });
     world.run(60_000);
     assert!(world.all_see(3, Status::Down));
     assert_eq!(
@@ -240,7 +242,9 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     );
 
     world.start(NodeId(3));
-    world.on(NodeId(3), |member, now| member.tell(runs("0.6.0"), now));
+    world.on(NodeId(3), |member, now| {
+        member.set_report(runs("0.6.0"), now)
+    });
     world.until(30_000, World::all_up);
 }
 

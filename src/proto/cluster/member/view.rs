@@ -1,5 +1,5 @@
-//! The view of a peer says whether it is alive, since when and why. It also says whether the peer
-//! is reachable and whether it serves.
+//! The view of a peer records whether it is alive, since when and why. It also records whether the
+//! peer is reachable and whether it serves.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use crate::cluster::member::message::{Goodbye, News, Record};
 use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
 
-/// How long a node that is marked down but has sent a message since counts as heard. It announces
-/// itself less and less often to peers that it does not hear.
-const HEARD_STILL: Duration = Duration::from_secs(30);
+/// A node that has sent a message since it was marked down counts as sending for this long. It
+/// announces itself less and less often to peers from which it receives nothing.
+const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart is not marked down. A start replays the journal first.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
     Up,
-    /// It missed a probe and may still refute the suspicion.
+    /// The peer missed a probe and may still refute the suspicion.
     Suspect,
-    /// It failed, or was never heard.
+    /// The peer failed, or no message from it has ever arrived.
     Down,
-    /// It said goodbye, and is still shutting down or is expected back.
+    /// The peer sent a goodbye, and is still shutting down or is expected back.
     Leaving,
-    /// It stopped in an orderly way.
+    /// The peer stopped in an orderly way.
     Gone,
 }
 
@@ -36,7 +36,7 @@ pub enum Reason {
     OneProbe,
     /// The suspicion was not refuted.
     NoAnswer,
-    /// This node has never heard from it.
+    /// No message from the peer has ever reached this node.
     NeverHeard,
     Restarts,
     /// It announced a restart and did not come back.
@@ -60,16 +60,16 @@ pub enum Link {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerState {
     pub status: Status,
-    /// Since when, on the observer's steady clock.
+    /// When the status last changed, on the observer's steady clock.
     pub since_ms: u64,
     pub reason: Reason,
-    /// Whether it is reachable.
+    /// Whether the peer is reachable.
     pub link: Link,
-    /// Its last report, which includes whether it serves.
+    /// The peer's last report, which includes whether it serves.
     pub news: Option<News>,
     /// When that report arrived, on the observer's steady clock. A repeated report does not update
     /// it.
-    pub said_ms: Option<u64>,
+    pub reported_ms: Option<u64>,
     /// `foca` counts it as a member that is not down.
     active: bool,
 }
@@ -84,15 +84,15 @@ pub enum MayReturn {
     WasThere {
         ago_ms: u64,
     },
-    /// The observer has never heard it, but has not watched for long.
+    /// The observer has no report from the node, but has not watched for long.
     TooEarly {
         watched_ms: u64,
     },
 }
 
 /// The inputs from which the view of one node is derived.
-pub(super) struct PeerStatuses<'a> {
-    pub(super) heard: Option<(Id, State)>,
+pub(super) struct ViewInputs<'a> {
+    pub(super) swim_state: Option<(Id, State)>,
     pub(super) record: Option<(&'a Record, u64)>,
     pub(super) link: Link,
     pub(super) now_ms: u64,
@@ -126,49 +126,50 @@ impl PeerState {
             reason,
             link,
             news: None,
-            said_ms: None,
+            reported_ms: None,
             active: false,
         }
     }
 
-    /// Whether it has not been heard yet and may still be starting.
+    /// Whether no message from the peer has arrived yet, and it may still be starting.
     pub fn is_awaited(&self, now_ms: u64) -> bool {
         self.reason == Reason::NeverHeard
             && now_ms.saturating_sub(self.since_ms) < millis(UNHEARD_DOUBT)
     }
 
-    /// Whether its own messages still arrive. A machine that is gone has sent none since it was
-    /// suspected.
-    pub fn is_heard(&self, now_ms: u64) -> bool {
-        let Some(said_ms) = self.said_ms else {
+    /// Whether the peer's own messages still arrive. A machine that is gone has sent none since it
+    /// was suspected.
+    pub fn is_sending(&self, now_ms: u64) -> bool {
+        let Some(reported_ms) = self.reported_ms else {
             return false;
         };
-        let ago_ms = now_ms.saturating_sub(said_ms);
-        ago_ms < millis(HEARD_LATELY) || (said_ms >= self.since_ms && ago_ms < millis(HEARD_STILL))
+        let ago_ms = now_ms.saturating_sub(reported_ms);
+        ago_ms < millis(HEARD_LATELY)
+            || (reported_ms >= self.since_ms && ago_ms < millis(DOWN_BUT_SENDING_TIMEOUT))
     }
 
-    /// `None` if it has been away long enough to count as gone.
+    /// Returns why the peer may return, or `None` if it has been away long enough to count as gone.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturn> {
-        // Other nodes may have seen it after this node last heard it.
-        let last_ms = self.since_ms.max(self.said_ms.unwrap_or(0));
+        // Other nodes may have seen the peer after its last report arrived at this node.
+        let last_ms = self.since_ms.max(self.reported_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_ms);
         match self.status {
             Status::Up | Status::Suspect => Some(MayReturn::IsUp),
             Status::Leaving => Some(MayReturn::Restarts),
             Status::Down | Status::Gone if ago_ms >= millis(GONE_AFTER) => None,
-            Status::Down | Status::Gone if self.said_ms.is_none() => {
+            Status::Down | Status::Gone if self.reported_ms.is_none() => {
                 Some(MayReturn::TooEarly { watched_ms: ago_ms })
             }
             Status::Down | Status::Gone => Some(MayReturn::WasThere { ago_ms }),
         }
     }
 
-    /// Its current wall clock, extrapolated from its last report.
+    /// Returns the peer's current wall clock, extrapolated from its last report.
     pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
         let news = self.news.as_ref().filter(|news| news.wall_ms > 0)?;
         Some(
             news.wall_ms
-                .saturating_add(now_ms.saturating_sub(self.said_ms?)),
+                .saturating_add(now_ms.saturating_sub(self.reported_ms?)),
         )
     }
 
@@ -178,34 +179,35 @@ impl PeerState {
     }
 }
 
-impl PeerStatuses<'_> {
-    /// The state that follows `before`.
+impl ViewInputs<'_> {
+    /// Returns the state that follows `before`.
     pub(super) fn after(&self, before: &PeerState) -> PeerState {
-        let (status, reason) = self.judge();
+        let (status, reason) = self.status_and_reason();
         let since_ms = if before.status == status {
             before.since_ms
         } else {
             self.now_ms
         };
+
         let active = self.state().is_some_and(|state| state != State::Down);
         let news = self.record.map(|(record, _)| record.news.clone());
-        let said_ms = self.record.map(|(_, said_ms)| said_ms);
+        let reported_ms = self.record.map(|(_, reported_ms)| reported_ms);
         PeerState {
             status,
             since_ms,
             reason,
             link: self.link,
             news,
-            said_ms,
+            reported_ms,
             active,
         }
     }
 
     fn state(&self) -> Option<State> {
-        self.heard.map(|(_, state)| state)
+        self.swim_state.map(|(_, state)| state)
     }
 
-    fn judge(&self) -> (Status, Reason) {
+    fn status_and_reason(&self) -> (Status, Reason) {
         if self
             .record
             .is_some_and(|(record, _)| record.news.is_unsupported())
@@ -214,14 +216,20 @@ impl PeerStatuses<'_> {
         }
 
         // A goodbye from an earlier run does not apply to this one.
-        let valid = |record: &Record| self.heard.is_none_or(|(id, _)| id.start <= record.start);
-        let goodbye = self
-            .record
-            .filter(|(record, _)| valid(record))
-            .and_then(|(record, said)| Some((record.goodbye?, said)));
+        let is_current = |record: &Record| {
+            self.swim_state
+                .is_none_or(|(id, _)| id.start <= record.start)
+        };
+        let goodbye = match self.record {
+            Some((record, reported_ms)) if is_current(record) => {
+                record.goodbye.map(|goodbye| (goodbye, reported_ms))
+            }
+            Some(_) | None => None,
+        };
+
         match (goodbye, self.state()) {
-            (Some((Goodbye::Restart, said_ms)), _) => {
-                if self.now_ms.saturating_sub(said_ms) < millis(RESTART_TIMEOUT) {
+            (Some((Goodbye::Restart, reported_ms)), _) => {
+                if self.now_ms.saturating_sub(reported_ms) < millis(RESTART_TIMEOUT) {
                     (Status::Leaving, Reason::Restarts)
                 } else {
                     (Status::Down, Reason::RestartedNot)
@@ -245,7 +253,7 @@ mod tests {
 
     use crate::cluster::member::identity::Id;
     use crate::cluster::member::message::{Goodbye, News, Record};
-    use crate::cluster::member::view::{Link, MayReturn, PeerState, PeerStatuses, Reason, Status};
+    use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Status, ViewInputs};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{GONE_AFTER, UNHEARD_DOUBT};
     use ringfort_base::time::millis;
@@ -267,8 +275,8 @@ mod tests {
                 },
                 state,
             ));
-            PeerStatuses {
-                heard,
+            ViewInputs {
+                swim_state: heard,
                 record: Some((&record, 90)),
                 link: Link::Good,
                 now_ms: 100,
@@ -295,12 +303,12 @@ mod tests {
     #[test]
     fn who_is_called_down_is_heard_as_long_as_it_goes_on_to_speak() {
         let down_at = 10_000;
-        let heard = |said_ms, now_ms| {
+        let heard = |reported_ms, now_ms| {
             PeerState {
-                said_ms,
+                reported_ms,
                 ..PeerState::unheard(down_at)
             }
-            .is_heard(now_ms)
+            .is_sending(now_ms)
         };
         assert!(!heard(None, down_at));
         assert!(
@@ -324,9 +332,9 @@ mod tests {
     #[test]
     fn only_who_was_away_for_an_hour_is_taken_for_gone() {
         let hour = millis(GONE_AFTER);
-        let away = |status, said_ms| PeerState {
+        let away = |status, reported_ms| PeerState {
             status,
-            said_ms,
+            reported_ms,
             ..PeerState::unheard(5000)
         };
         let just_went = 5000 + 60_000;

@@ -20,7 +20,7 @@ const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
 /// A lane that has nothing due for so long is no longer busy.
 const IDLE_MS: u64 = 300_000;
 
-/// The numbers are stored.
+/// A section of the due index. The discriminants are stored, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     Deleted = 0,
@@ -43,7 +43,7 @@ impl Lane {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueRow {
     pub lane: Lane,
-    /// Since 1970.
+    /// The second since 1970 by which the row is ordered.
     pub second: u64,
     pub key: IndexKey,
 }
@@ -121,6 +121,7 @@ impl Sweep {
         if self.cursor.is_none() && now_ms >= self.not_before_ms + IDLE_MS {
             self.busy_since_ms = None;
         }
+
         let first = || {
             DueRow::first(
                 self.partition,
@@ -131,7 +132,8 @@ impl Sweep {
         self.cursor.get_or_insert_with(first).clone()
     }
 
-    /// Takes the number of rows in the page, those that were not purged, and the row after it.
+    /// Records a finished page: the number of its rows, those that were not purged, and the row
+    /// after it.
     pub fn page_done(
         &mut self,
         rows: usize,
@@ -152,8 +154,8 @@ impl Sweep {
         if self.cursor.is_none() && (rows > 0 || self.kept_rows > 0) {
             let busy_ms = now_ms - *self.busy_since_ms.get_or_insert(now_ms);
             let extended_ms = std::mem::take(&mut self.kept_rows) * PAUSE_MS_PER_KEPT_ROW;
-            let most_ms = extended_ms.clamp(PAUSE_MS_MAX, EXTENDED_PAUSE_MS_MAX);
-            self.not_before_ms = now_ms + (busy_ms / 2).clamp(PAUSE_MS_MIN, most_ms);
+            let pause_ms_max = extended_ms.clamp(PAUSE_MS_MAX, EXTENDED_PAUSE_MS_MAX);
+            self.not_before_ms = now_ms + (busy_ms / 2).clamp(PAUSE_MS_MIN, pause_ms_max);
         }
     }
 
@@ -162,7 +164,7 @@ impl Sweep {
         self.not_before_ms = self.not_before_ms.min(now_ms + PAUSE_MS_MIN);
     }
 
-    /// A member was not ready, so the same page is tried again.
+    /// Schedules the same page again, because a member was not ready.
     pub fn page_failed(&mut self, now_ms: u64) {
         self.not_before_ms = now_ms + PAUSE_MS_MIN;
     }

@@ -30,10 +30,10 @@ mod tests;
 const FIRST: usize = 3;
 
 /// The cost of giving a node a partition that it did not have.
-const MOVED: u64 = 1;
+const MOVE_COST: u64 = 1;
 /// The cost of a position beyond a node's share. It exceeds all moves together, of which there are
 /// fewer than 2^10. Zones need no cost, because their limits are hard.
-const UNFAIR: u64 = 1 << 20;
+const OVER_SHARE_COST: u64 = 1 << 20;
 
 /// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to
 /// nine. `before` holds the previous lists in partition order; missing ones count as empty.
@@ -43,6 +43,7 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
         .filter(|(_, candidate)| candidate.weight > 0)
         .map(|(node, candidate)| (*node, candidate))
         .collect();
+
     let zones: BTreeSet<&str> = nodes
         .iter()
         .map(|(_, candidate)| candidate.zone.as_str())
@@ -60,26 +61,28 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
             weight: node.weight.into(),
         })
         .collect();
-    let place = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
-    let before = (0..PARTITIONS).map(|assignment| {
+
+    let index_of = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
+    let before = (0..PARTITIONS).map(|partition| {
         // A node that left keeps its position, so that the nodes after it keep theirs.
         before
-            .get(assignment)
-            .map_or_else(Vec::new, |list| list.iter().map(place).collect())
+            .get(partition)
+            .map_or_else(Vec::new, |list| list.iter().map(index_of).collect())
     });
+
     let claimed = Claim {
         shares: Shares::new(members),
         before: before.collect(),
     }
     .lists();
-    let id = |place: &usize| nodes.get(*place).map(|(id, _)| *id);
+    let id = |index: &usize| nodes.get(*index).map(|(id, _)| *id);
     claimed
         .iter()
         .map(|list| list.iter().filter_map(id).collect())
         .collect()
 }
 
-/// Nodes and zones as indexes.
+/// The input of one claim, with nodes and zones as indexes.
 struct Claim {
     shares: Shares,
     before: Vec<Vec<Option<usize>>>,
@@ -93,21 +96,17 @@ impl Claim {
         let nodes = self.shares.members.len();
         let first = self.first(FIRST.min(nodes));
         let mut lists = self.in_order(&first);
-        for len in
-            lists.iter().map(Vec::len).max().unwrap_or_default()..nodes.min(REPLICAS_MAX.into())
-        {
-            let added = self.place(
-                &lists,
-                len + 1,
-                &self.shares.of(len + 1),
-                |assignment, node| {
-                    let stays = self.was_within(assignment, len + 1, node);
-                    let free = lists
-                        .get(assignment)
-                        .is_some_and(|list| !list.contains(&node));
-                    free.then_some(if stays { 0 } else { MOVED })
-                },
-            );
+
+        let filled = lists.iter().map(Vec::len).max().unwrap_or_default();
+        for len in filled..nodes.min(REPLICAS_MAX.into()) {
+            let cost = |partition: usize, node: usize| {
+                let stays = self.was_within(partition, len + 1, node);
+                let is_free = lists
+                    .get(partition)
+                    .is_some_and(|list| !list.contains(&node));
+                is_free.then_some(if stays { 0 } else { MOVE_COST })
+            };
+            let added = self.place(&lists, len + 1, &self.shares.of(len + 1), cost);
             append(&mut lists, added);
         }
         lists
@@ -116,11 +115,11 @@ impl Claim {
     /// Chooses the first `len` owners of each partition, without an order.
     fn first(&self, len: usize) -> Lists {
         let empty = vec![Vec::new(); PARTITIONS];
-        let cost = |assignment, node| {
-            Some(if self.was_within(assignment, len, node) {
+        let cost = |partition, node| {
+            Some(if self.was_within(partition, len, node) {
                 0
             } else {
-                MOVED
+                MOVE_COST
             })
         };
         self.place(&empty, len, &self.shares.of(len), cost)
@@ -136,17 +135,18 @@ impl Claim {
                 *held += 1;
             }
         }
+
         let mut lists: Lists = vec![Vec::new(); PARTITIONS];
         for len in 0..FIRST.min(nodes) {
             let added = self.place(
                 &lists,
                 len + 1,
                 &self.shares.within(len + 1, &held),
-                |assignment, node| {
-                    let free = sets.get(assignment)?.contains(&node)
-                        && !lists.get(assignment)?.contains(&node);
-                    let stays = self.before.get(assignment)?.get(len) == Some(&Some(node));
-                    free.then_some(if stays { 0 } else { MOVED })
+                |partition, node| {
+                    let is_free = sets.get(partition)?.contains(&node)
+                        && !lists.get(partition)?.contains(&node);
+                    let stays = self.before.get(partition)?.get(len) == Some(&Some(node));
+                    is_free.then_some(if stays { 0 } else { MOVE_COST })
                 },
             );
             append(&mut lists, added);
@@ -154,9 +154,9 @@ impl Claim {
         lists
     }
 
-    fn was_within(&self, assignment: usize, len: usize, node: usize) -> bool {
+    fn was_within(&self, partition: usize, len: usize, node: usize) -> bool {
         self.before
-            .get(assignment)
+            .get(partition)
             .is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
     }
 
@@ -173,43 +173,53 @@ impl Claim {
         let mut flow = Flow::default();
         let _: [usize; 2] = [flow.vertex(), flow.vertex()];
         let nodes: Vec<usize> = shares.iter().map(|_| flow.vertex()).collect();
-        let mut fair = Vec::new();
+
+        // A node takes its share at no cost, and further positions at a rising cost.
+        let mut share_edges = Vec::new();
         for (node, (vertex, share)) in nodes.iter().zip(shares).enumerate() {
             let held = lists.iter().filter(|list| list.contains(&node)).count();
-            fair.push(flow.edge(*vertex, sink, share.saturating_sub(held), 0));
+            share_edges.push(flow.edge(*vertex, sink, share.saturating_sub(held), 0));
             for beyond in 1..=2 {
-                flow.edge(*vertex, sink, 1, beyond * UNFAIR);
+                flow.edge(*vertex, sink, 1, beyond * OVER_SHARE_COST);
             }
-            flow.edge(*vertex, sink, PARTITIONS, 3 * UNFAIR);
+            flow.edge(*vertex, sink, PARTITIONS, 3 * OVER_SHARE_COST);
         }
+
+        // One unit of flow runs from a partition through a zone to the node that gets the position.
         let mut memberships = Vec::new();
-        for (assignment, list) in lists.iter().enumerate() {
+        for (partition, list) in lists.iter().enumerate() {
             let vertex = flow.vertex();
-            let wanted = flow.edge(source, vertex, len - list.len(), 0);
+            let partition_edge = flow.edge(source, vertex, len - list.len(), 0);
             let zones = self.shares.room(len, list);
             // Each partition starts at another zone and node, or all would choose the same
             // combination.
-            for (zone, room) in rotated(&zones, assignment) {
-                let inner = flow.vertex();
-                let enters = flow.edge(vertex, inner, *room, 0);
+            for (zone, room) in rotated(&zones, partition) {
+                let zone_vertex = flow.vertex();
+                let zone_edge = flow.edge(vertex, zone_vertex, *room, 0);
                 for (node, to) in
-                    rotated(&nodes, assignment).filter(|(node, _)| self.shares.zone(*node) == zone)
+                    rotated(&nodes, partition).filter(|(node, _)| self.shares.zone(*node) == zone)
                 {
-                    let Some(cost) = cost(assignment, node) else {
+                    let Some(cost) = cost(partition, node) else {
                         continue;
                     };
-                    let membership = flow.edge(inner, *to, 1, cost);
-                    memberships.push((assignment, node, membership));
-                    if let (0, Some(fair)) = (cost, fair.get(node)) {
-                        flow.push(&[wanted, enters, membership, *fair]);
+                    let membership = flow.edge(zone_vertex, *to, 1, cost);
+                    memberships.push((partition, node, membership));
+                    if cost == 0
+                        && let Some(share_edge) = share_edges.get(node)
+                    {
+                        flow.push(&[partition_edge, zone_edge, membership, *share_edge]);
                     }
                 }
             }
         }
+
         flow.run(source, sink);
+
         let mut added = vec![Vec::new(); lists.len()];
-        for (assignment, node, membership) in memberships {
-            if let (true, Some(added)) = (flow.is_full(membership), added.get_mut(assignment)) {
+        for (partition, node, membership) in memberships {
+            if flow.is_full(membership)
+                && let Some(added) = added.get_mut(partition)
+            {
                 added.push(node);
             }
         }

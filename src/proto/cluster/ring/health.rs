@@ -1,5 +1,5 @@
-//! The health of a partition says whether all, enough or too few of its owners are up. It uses the
-//! numbers of `survives`, and labels and counts the partitions for display.
+//! The health of a partition is whether all, enough or too few of its owners are up. This file uses
+//! the numbers of `survives` to label the partitions for display.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::cluster::ring::numbers::{BucketNumbers, distinct};
 use crate::cluster::ring::survives::{Part, counted};
 use ringfort_base::id::{NodeId, PartitionId};
 
-/// Ordered from best to worst.
+/// The health of a partition. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// Every owner is up and has all its data.
@@ -36,17 +36,20 @@ pub fn health_of(
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers)
         .into_iter()
         .partition(|numbers| numbers.now.is_weak());
-    let worst = |assignment: &Assignment, of: &[BucketNumbers]| {
-        of.iter()
+
+    let worst = |assignment: &Assignment, buckets: &[BucketNumbers]| {
+        buckets
+            .iter()
             .map(|&numbers| of_partition(assignment, live, numbers))
             .max()
     };
-    let stands = |(partition, assignment)| PartitionHealth {
+    let partition_health = |(partition, assignment)| PartitionHealth {
         partition,
         strict: worst(assignment, &strict),
         weak: worst(assignment, &weak),
     };
-    layout.assignments().map(stands).collect()
+
+    layout.assignments().map(partition_health).collect()
 }
 
 fn of_partition(
@@ -55,11 +58,13 @@ fn of_partition(
     numbers: BucketNumbers,
 ) -> Health {
     let of_list = |list| {
-        let (there, need) = counted(list, Part::of(assignment, list), live, numbers);
-        match there.len() {
-            there if there < need => Health::Lost,
-            there if there < list.rule(numbers).owners.len() => Health::Below,
-            _ => Health::Whole,
+        let (owners, need) = counted(list, Part::of(assignment, list), live, numbers);
+        if owners.len() < need {
+            Health::Lost
+        } else if owners.len() < list.rule(numbers).owners.len() {
+            Health::Below
+        } else {
+            Health::Whole
         }
     };
     assignment

@@ -32,7 +32,7 @@ pub struct Candidate {
 /// Part of the control state, so every node has the same layout at the same version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// Rises with every change of a rule.
+    /// This number rises with every change of a rule.
     pub version: u64,
     /// The version of the last decision on ownership. Phase changes leave it alone.
     pub planned: u64,
@@ -51,7 +51,7 @@ pub struct Assignment {
     /// The version in which its rules last changed; every request for it carries this.
     pub epoch: u64,
     pub now: List,
-    /// Set during a transition.
+    /// The next list, which is set only during a transition.
     pub next: Option<Next>,
 }
 
@@ -60,7 +60,7 @@ pub struct Assignment {
 pub struct List {
     /// The version that introduced the list. Reports identify the list by it.
     pub since: u64,
-    /// Distinct, at most nine.
+    /// The owners are distinct, and at most nine.
     pub owners: Vec<NodeId>,
     /// The owners that hold everything acked before this list was introduced, sorted. Only they
     /// count in reads.
@@ -87,7 +87,7 @@ pub struct Quorum<'a> {
 /// A list with a bucket's numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rule<'a> {
-    /// The first `n`.
+    /// The first `n` owners of the list.
     pub(super) owners: &'a [NodeId],
     /// Synced owners that a read needs.
     pub(super) read: usize,
@@ -138,6 +138,7 @@ impl List {
                 least_read: 1,
             };
         }
+
         let numbers = numbers.on(self.since).effective(self.owners.len());
         let n = usize::from(numbers.n);
         let read = usize::from(numbers.r);
@@ -273,7 +274,7 @@ impl Assignment {
         adopted >= self.epoch && self.now.is_synced(node)
     }
 
-    /// The list that reads ask.
+    /// Returns the list that reads use.
     pub fn read_from(&self) -> &List {
         match &self.next {
             Some(next) if next.reads.is_some() => &next.list,
@@ -286,7 +287,7 @@ impl Assignment {
         self.next.as_ref().map_or(&self.now, |next| &next.list)
     }
 
-    /// One list at rest, two in a transition, the present one first.
+    /// Returns one list at rest and two in a transition, the current one first.
     pub fn lists(&self) -> impl Iterator<Item = &List> {
         std::iter::once(&self.now).chain(self.next.as_ref().map(|next| &next.list))
     }
@@ -339,10 +340,10 @@ impl Layout {
 
     /// All other nodes that share a partition with this one, and so rely on its acks.
     pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let its = self
+        let owned = self
             .assignments()
             .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
-        let owners = its
+        let owners = owned
             .flat_map(|(_, assignment)| assignment.lists())
             .flat_map(|list| list.owners.iter().copied());
         owners.filter(|owner| *owner != node).collect()
@@ -350,8 +351,10 @@ impl Layout {
 
     /// Whether every partition of this node has another owner, which may have what this one lost.
     pub fn has_others(&self, node: NodeId) -> bool {
-        let alone = |assignment: &Assignment| assignment.now.owners == [node];
-        !self.assignments().any(|(_, assignment)| alone(assignment))
+        let is_sole_owner = |assignment: &Assignment| assignment.now.owners == [node];
+        !self
+            .assignments()
+            .any(|(_, assignment)| is_sole_owner(assignment))
     }
 
     /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned
@@ -392,6 +395,7 @@ impl Layout {
         {
             return true;
         }
+
         assignment.next.is_none()
             && !owners.contains(&node)
             && owners.iter().all(|&owner| assignment.now.is_synced(owner))

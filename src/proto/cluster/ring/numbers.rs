@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::bucket::Definition;
 
-/// How many replicas there are, and how many of them must answer.
+/// The number of replicas, and how many of them must respond to a read and to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Numbers {
     /// Replicas: the first `n` nodes of a list.

@@ -49,8 +49,9 @@ pub struct Held {
 }
 
 impl Plan {
-    /// Transitions in progress count as done, so that they are not restarted. If no candidate has a
-    /// weight, the lists are empty and every layout rejects the plan.
+    /// Plans the lists for these candidates. Transitions in progress count as done, so that they
+    /// are not restarted. If no candidate has a weight, the lists are empty and every layout
+    /// rejects the plan.
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
         let before: Vec<_> = layout
             .assignments()
@@ -71,27 +72,27 @@ impl Plan {
         live: &BTreeSet<NodeId>,
         numbers: &[BucketNumbers],
     ) -> Preview {
-        let done = self.done(layout);
+        let after = self.layout_at_end(layout);
         Preview {
-            nodes: held(layout, &done),
-            moves: moves(layout, &done, numbers),
+            nodes: partition_counts(layout, &after),
+            moves: moves(layout, &after, numbers),
             before: survives(layout, live, numbers),
-            during: survives(&self.begun(layout, numbers), live, numbers),
-            after: survives(&done, live, numbers),
+            during: survives(&self.layout_at_start(layout, numbers), live, numbers),
+            after: survives(&after, live, numbers),
         }
     }
 
     /// The layout right after the commit, or unchanged if the plan cannot start yet.
-    fn begun(&self, layout: &Layout, numbers: &[BucketNumbers]) -> Layout {
-        let mut begun = layout.clone();
-        match begun.commit(self.clone(), numbers) {
-            Ok(()) => begun,
+    fn layout_at_start(&self, layout: &Layout, numbers: &[BucketNumbers]) -> Layout {
+        let mut committed = layout.clone();
+        match committed.commit(self.clone(), numbers) {
+            Ok(()) => committed,
             Err(_refused) => layout.clone(),
         }
     }
 
     /// The layout once the plan is done.
-    fn done(&self, layout: &Layout) -> Layout {
+    fn layout_at_end(&self, layout: &Layout) -> Layout {
         let since = layout.version + 1;
         let mut assignments = PerPartition::all(|| Assignment {
             epoch: since,
@@ -103,6 +104,7 @@ impl Plan {
             assignment.now.synced.clone_from(owners);
             assignment.now.synced.sort_unstable();
         }
+
         let nodes = self.nodes.clone();
         let leaving = BTreeMap::new();
         let adopted = BTreeMap::new();
@@ -129,7 +131,7 @@ impl Layout {
             nodes: self.nodes.clone(),
             lists,
         }
-        .done(self)
+        .layout_at_end(self)
     }
 }
 
@@ -144,21 +146,21 @@ fn pairs<'a>(
         .map(|((partition, before), (_, after))| (partition, before.read_from(), &after.now))
 }
 
-fn held(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Held> {
+fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Held> {
     let mut nodes = BTreeMap::<NodeId, Held>::new();
     let first = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
     for (_, before, after) in pairs(before, after) {
         let before = before.rule(first).owners;
         let after = after.rule(first).owners;
         for node in before {
-            let held = nodes.entry(*node).or_default();
-            held.before += 1;
-            held.loses += usize::from(!after.contains(node));
+            let counts = nodes.entry(*node).or_default();
+            counts.before += 1;
+            counts.loses += usize::from(!after.contains(node));
         }
         for node in after {
-            let held = nodes.entry(*node).or_default();
-            held.after += 1;
-            held.gains += usize::from(!before.contains(node));
+            let counts = nodes.entry(*node).or_default();
+            counts.after += 1;
+            counts.gains += usize::from(!before.contains(node));
         }
     }
     nodes
@@ -169,13 +171,13 @@ fn moves(before: &Layout, after: &Layout, numbers: &[BucketNumbers]) -> Vec<(Par
     let mut moves = Vec::new();
     for (partition, before, after) in pairs(before, after) {
         let new = |&numbers: &BucketNumbers| {
-            let had = before.rule(numbers).owners;
+            let old_owners = before.rule(numbers).owners;
             after
                 .rule(numbers)
                 .owners
                 .iter()
                 .copied()
-                .filter(|node| !had.contains(node))
+                .filter(|node| !old_owners.contains(node))
         };
         let new: BTreeSet<_> = numbers.iter().flat_map(new).collect();
         moves.extend(new.into_iter().map(|node| (partition, node)));

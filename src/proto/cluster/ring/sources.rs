@@ -60,9 +60,9 @@ impl Assignment {
     /// current one: each acked write is on W of them, and each of those took it before it adopted
     /// the transition.
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
-        let missing = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
+        let is_unsynced_owner = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
         self.lists()
-            .filter(missing)
+            .filter(is_unsynced_owner)
             .map(|list| self.sources_for(list, node, &distinct(numbers)))
             .collect()
     }
@@ -74,24 +74,22 @@ impl Assignment {
     /// lost with that owner.
     pub fn refill(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let numbers = distinct(numbers);
-        let concerned = numbers
+        let owned_buckets = numbers
             .into_iter()
             .filter(|&numbers| self.is_owner(node, numbers));
-        let needs = concerned.map(|numbers| {
+        let needs = owned_buckets.map(|numbers| {
             let rule = self.now.rule(numbers);
             let others = rule.owners.iter().filter(|&&owner| owner != node).count();
-            let mut need = self.need(
-                numbers,
-                if Mutant::RefillFromOneOwner.is_on() {
-                    1
-                } else {
-                    rule.merge
-                }
-                .min(others),
-            );
+            let count = if Mutant::RefillFromOneOwner.is_on() {
+                1
+            } else {
+                rule.merge
+            };
+            let mut need = self.need(numbers, count.min(others));
             need.of.retain(|&owner| owner != node);
             need
         });
+
         let list = if self.now.owners.contains(&node) {
             &self.now
         } else {
@@ -136,6 +134,7 @@ impl Assignment {
                 of,
             });
         }
+
         is_blocked.then(|| Sources {
             needs: needs.into_iter().collect(),
             ..self.refill(node, numbers)
@@ -167,23 +166,22 @@ impl Assignment {
     }
 
     fn sources_for(&self, list: &List, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
-        let joins = list.since != self.now.since;
-        let concerned = numbers
+        let is_next_list = list.since != self.now.since;
+        let owned_buckets = numbers
             .iter()
             .copied()
             .filter(|&numbers| list.rule(numbers).owners.contains(&node));
         // A list becomes current only when each bucket can be read from it. So a bucket that has no
         // other owner there is younger than the list, and nobody could ever be its source.
-        let concerned = concerned.filter(|&numbers| joins || list.rule(numbers).owners.len() > 1);
-        let needs = concerned.map(|numbers| {
-            self.need(
-                numbers,
-                if joins {
-                    self.now.rule(numbers).merge
-                } else {
-                    1
-                },
-            )
+        let owned_buckets =
+            owned_buckets.filter(|&numbers| is_next_list || list.rule(numbers).owners.len() > 1);
+        let needs = owned_buckets.map(|numbers| {
+            let count = if is_next_list {
+                self.now.rule(numbers).merge
+            } else {
+                1
+            };
+            self.need(numbers, count)
         });
         self.sources_with(list, needs.collect())
     }

@@ -75,23 +75,24 @@ pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbe
     if buckets.is_empty() {
         buckets.insert(BucketNumbers::default(), 0);
     }
-    let least = |weak: bool| {
+
+    let min_margins = |weak: bool| {
         let buckets = buckets
             .iter()
             .filter(|(numbers, _)| numbers.now.is_weak() == weak);
         let of_bucket = |(numbers, bucket): (&BucketNumbers, &usize)| {
             least_of_bucket(layout, live, *numbers, *bucket)
         };
-        buckets.filter_map(of_bucket).reduce(Margins::least)
+        buckets.filter_map(of_bucket).reduce(Margins::min_margins)
     };
     Survives {
-        strict: least(false),
-        weak: least(true),
+        strict: min_margins(false),
+        weak: min_margins(true),
     }
 }
 
 impl Margins {
-    fn least(self, other: Self) -> Self {
+    fn min_margins(self, other: Self) -> Self {
         Self {
             machines: self.machines.min(other.machines),
             zones: self.zones.min(other.zones),
@@ -125,12 +126,13 @@ fn least_of_bucket(
                 zones: Margin { left: zones, cause },
             }
         };
-        assignment.lists().map(of_list).reduce(Margins::least)
+        assignment.lists().map(of_list).reduce(Margins::min_margins)
     };
+
     layout
         .assignments()
         .filter_map(of_partition)
-        .reduce(Margins::least)
+        .reduce(Margins::min_margins)
 }
 
 /// The owners that count, and how many are needed.

@@ -46,24 +46,28 @@ impl Layout {
     /// rest. An error leaves the layout unchanged.
     pub fn commit(&mut self, plan: Plan, numbers: &[BucketNumbers]) -> Result<(), Refused> {
         self.check(&plan)?;
+
         let numbers = distinct(numbers);
         let version = self.version + 1;
+
         let mut assignments = self.assignments.clone();
         for ((partition, assignment), owners) in assignments.iter_mut().zip(plan.lists) {
             assignment
-                .aim(owners, version, &numbers)
-                .map_err(|Reading| Refused::Busy(partition))?;
+                .set_target(owners, version, &numbers)
+                .map_err(|ReadsNextList| Refused::Busy(partition))?;
         }
+
         self.assignments = assignments;
         self.version = version;
         self.planned = version;
+
         let before = std::mem::replace(&mut self.nodes, plan.nodes);
         self.leaving.extend(
             before
                 .into_iter()
                 .map(|(node, candidate)| (node, candidate.zone)),
         );
-        self.tidy();
+        self.forget_unlisted_nodes();
         Ok(())
     }
 
@@ -71,20 +75,22 @@ impl Layout {
         if plan.base != self.planned {
             return Err(Refused::Stale);
         }
+
         let may_own = |node: &NodeId| {
             plan.nodes
                 .get(node)
                 .is_some_and(|candidate| candidate.weight > 0)
         };
-        let good = |owners: &Vec<NodeId>| {
+        let is_valid_list = |owners: &Vec<NodeId>| {
             let distinct: BTreeSet<_> = owners.iter().collect();
             let len = owners.len();
             (1..=usize::from(REPLICAS_MAX)).contains(&len)
                 && distinct.len() == len
                 && owners.iter().all(may_own)
         };
-        let whole = plan.lists.len() == PARTITIONS && plan.lists.iter().all(good);
-        if whole {
+
+        let is_complete = plan.lists.len() == PARTITIONS && plan.lists.iter().all(is_valid_list);
+        if is_complete {
             Ok(())
         } else {
             Err(Refused::Malformed)
@@ -102,6 +108,7 @@ impl Layout {
             return Err(Refused::Changing);
         }
         let version = self.version + 1;
+
         let changing = BucketNumbers {
             now: to,
             old: Some(Old {
@@ -112,6 +119,7 @@ impl Layout {
         if self.is_settled(changing) {
             return Ok(to.into());
         }
+
         let mut assignments = self.assignments.clone();
         for (partition, assignment) in assignments.iter_mut() {
             let present = BucketNumbers::from(to);
@@ -122,16 +130,17 @@ impl Layout {
                 let owners = assignment.target().owners.clone();
                 assignment
                     .begin(owners, version)
-                    .map_err(|Reading| Refused::Busy(partition))?;
+                    .map_err(|ReadsNextList| Refused::Busy(partition))?;
             }
         }
+
         self.assignments = assignments;
         self.version = version;
         self.planned = version;
         Ok(changing)
     }
 
-    /// Takes a node's report: the version that it has adopted, and the lists (by partition and
+    /// Handles a node's report: the version that it has adopted, and the lists (by partition and
     /// [`since`](List::since)) in which it is synced. Returns whether a phase advanced.
     ///
     /// A report on a partition whose epoch the node has not adopted is ignored, because the node
@@ -146,6 +155,7 @@ impl Layout {
         if adopted > self.version || !self.is_known(node) {
             return false;
         }
+
         let known = self.adopted.entry(node).or_default();
         *known = adopted.max(*known);
         for &(partition, since) in synced {
@@ -154,6 +164,7 @@ impl Layout {
                 assignment.synced(node, since);
             }
         }
+
         self.advance(numbers)
     }
 
@@ -175,15 +186,16 @@ impl Layout {
             };
             moved |= assignment.advance(version, &numbers, adopted);
         }
+
         if moved {
             self.version = version;
-            self.tidy();
+            self.forget_unlisted_nodes();
         }
         moved
     }
 
     /// Forgets nodes that are neither candidates nor in a list.
-    fn tidy(&mut self) {
+    fn forget_unlisted_nodes(&mut self) {
         let listed: BTreeSet<NodeId> = self
             .assignments()
             .flat_map(|(_, assignment)| assignment.lists())
@@ -243,43 +255,50 @@ impl Layout {
         let rules = distinct(numbers);
         let mut forced = Vec::new();
         for (partition, assignment) in self.assignments.iter_mut() {
-            gone.iter().for_each(|node| assignment.unsync(*node));
+            for node in gone {
+                assignment.unsync(*node);
+            }
             if assignment.is_stuck(gone, &rules) && assignment.strike(gone, version, &rules) {
                 forced.push(partition);
             }
         }
+
         if !forced.is_empty() {
             self.version = version;
             self.planned = version;
-            self.tidy();
+            self.forget_unlisted_nodes();
         }
+
         self.advance(numbers);
         forced
     }
 }
 
 /// The partition already reads from its next list.
-struct Reading;
+struct ReadsNextList;
 
 impl Assignment {
-    fn aim(
+    /// Makes `owners` the target of the partition, with a transition only if one is needed.
+    fn set_target(
         &mut self,
         owners: Vec<NodeId>,
         version: u64,
         numbers: &[BucketNumbers],
-    ) -> Result<(), Reading> {
+    ) -> Result<(), ReadsNextList> {
         if self.target().owners == owners {
             return Ok(());
         }
+
         if let Some(next) = &mut self.next {
             if next.list.can_become(&owners, version, numbers) {
                 next.list.reorder(owners, numbers);
                 return Ok(());
             }
             if next.reads.is_some() {
-                return Err(Reading);
+                return Err(ReadsNextList);
             }
         }
+
         if self.now.can_become(&owners, version, numbers) {
             self.now.reorder(owners, numbers);
             if self.next.take().is_some() {
@@ -290,9 +309,9 @@ impl Assignment {
         self.begin(owners, version)
     }
 
-    fn begin(&mut self, owners: Vec<NodeId>, version: u64) -> Result<(), Reading> {
+    fn begin(&mut self, owners: Vec<NodeId>, version: u64) -> Result<(), ReadsNextList> {
         if self.next.as_ref().is_some_and(|next| next.reads.is_some()) {
-            return Err(Reading);
+            return Err(ReadsNextList);
         }
         self.epoch = version;
         self.next = Some(Next {
@@ -312,6 +331,7 @@ impl Assignment {
         }
     }
 
+    /// Moves reads to the next list, or ends the transition. Returns whether it did either.
     fn advance(
         &mut self,
         version: u64,
@@ -327,7 +347,10 @@ impl Assignment {
         {
             return false;
         }
+
         if let Some(reads) = next.reads {
+            // The current list must stay until no read under an earlier epoch can reach a quorum.
+
             if !numbers
                 .iter()
                 .all(|&numbers| self.now.is_unreadable(numbers, |node| adopted(node, reads)))
@@ -345,6 +368,7 @@ impl Assignment {
 
     fn unsync(&mut self, node: NodeId) {
         self.now.unsync(node);
+
         if let Some(next) = &mut self.next {
             next.list.unsync(node);
         }
@@ -363,7 +387,7 @@ impl Assignment {
                 false
             }
             Some(next) => {
-                next.is_read_in_vain(gone, numbers) || !self.now.can_be_merged(gone, numbers)
+                next.is_read_without_quorum(gone, numbers) || !self.now.can_be_merged(gone, numbers)
             }
         }
     }
@@ -377,55 +401,59 @@ impl Assignment {
                 reads: None,
             },
         };
-        if next.is_read_in_vain(gone, numbers) {
+        if next.is_read_without_quorum(gone, numbers) {
             // Acked writes are on W owners of the current list too, so reads can return to it until
             // another plan comes.
             next.reads = None;
         }
+
         if !self.now.can_be_merged(gone, numbers) {
-            let mut left = self.now.struck(gone, numbers);
-            if left.owners.is_empty() {
+            let mut remaining = self.now.struck(gone, numbers);
+            if remaining.owners.is_empty() {
                 // Writes acked since the transition began are on some next owners, so each must
                 // merge all of them.
-                left = List {
+                remaining = List {
                     since: version,
                     ..next.list.struck(gone, numbers)
                 };
                 next.reads = None;
             }
-            if left.owners.is_empty() {
-                return self.make_room(version);
+            if remaining.owners.is_empty() {
+                return self.stop_reading_next(version);
             }
-            self.now = left;
+            self.now = remaining;
         }
+
         self.next = Some(next);
         self.epoch = version;
         true
     }
-}
 
-impl Assignment {
     /// When all owners of both lists are gone, stops reads from the next list so that another plan
     /// can replace it. Returns whether reads used it.
-    fn make_room(&mut self, version: u64) -> bool {
-        let asked = self
+    fn stop_reading_next(&mut self, version: u64) -> bool {
+        let was_read = self
             .next
             .as_mut()
             .and_then(|next| next.reads.take())
             .is_some();
-        if asked {
+        if was_read {
             self.epoch = version;
         }
-        asked
+        was_read
     }
 }
 
 impl Next {
     /// Whether reads use this list although too few of its owners remain to ever answer.
-    fn is_read_in_vain(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
-        let left = |owners: &[NodeId]| owners.iter().filter(|node| !gone.contains(node)).count();
+    fn is_read_without_quorum(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
+        let remaining =
+            |owners: &[NodeId]| owners.iter().filter(|node| !gone.contains(node)).count();
         let rules = numbers.iter().map(|&numbers| self.list.rule(numbers));
-        self.reads.is_some() && rules.into_iter().any(|rule| left(rule.owners) < rule.read)
+        self.reads.is_some()
+            && rules
+                .into_iter()
+                .any(|rule| remaining(rule.owners) < rule.read)
     }
 }
 
@@ -435,10 +463,10 @@ impl List {
     /// change of numbers is left half done.
     fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
         let is_same = |since| {
-            let wanted = Self::new(since, owners.to_vec());
+            let proposed = Self::new(since, owners.to_vec());
             numbers
                 .iter()
-                .all(|&numbers| self.rule(numbers).is_like(wanted.rule(numbers)))
+                .all(|&numbers| self.rule(numbers).is_like(proposed.rule(numbers)))
         };
         !self.struck && is_same(self.since) && is_same(version)
     }
@@ -471,7 +499,7 @@ impl List {
             .unwrap_or(self.owners.len())
     }
 
-    /// Whether enough are synced to read it.
+    /// Whether enough owners are synced for a read from this list.
     fn can_be_read(&self, numbers: BucketNumbers) -> bool {
         let rule = self.rule(numbers);
         rule.owners
@@ -497,12 +525,12 @@ impl List {
     fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         numbers.iter().all(|&numbers| {
             let rule = self.rule(numbers);
-            let left = rule
+            let remaining = rule
                 .owners
                 .iter()
                 .filter(|node| !gone.contains(node))
                 .count();
-            left >= rule.merge && self.has_synced(numbers)
+            remaining >= rule.merge && self.has_synced(numbers)
         })
     }
 

@@ -38,18 +38,16 @@ pub fn attempt(
     let layout = &layout.when_done();
     let mut nodes = layout.nodes.clone();
     let mut live = live.clone();
+
     match change {
         Change::Join(candidate) => {
-            let new = NodeId(
-                layout
-                    .nodes
-                    .keys()
-                    .chain(live.iter())
-                    .map(|node| node.0)
-                    .max()
-                    .unwrap_or(0)
-                    + 1,
-            );
+            let highest_id = layout
+                .nodes
+                .keys()
+                .chain(live.iter())
+                .map(|node| node.0)
+                .max();
+            let new = NodeId(highest_id.unwrap_or(0) + 1);
             nodes.insert(new, candidate.clone());
             live.insert(new);
         }
@@ -59,12 +57,14 @@ pub fn attempt(
         }
         Change::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
     }
-    let owners =
+
+    let count_owners =
         |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
-    let owners = [owners(&layout.nodes), owners(&nodes)];
+    let owners = [count_owners(&layout.nodes), count_owners(&nodes)];
     if owners.contains(&0) {
         return None;
     }
+
     let preview = Plan::new(layout, nodes).preview(layout, &live, numbers);
     Some(Outcome {
         nodes: owners,

@@ -26,7 +26,8 @@ pub enum Unsupported {
     Level(u8),
 }
 
-/// `launcher` is its release, if that is another than the node's.
+/// Checks that this release can join the cluster. `launcher` is the launcher's release, if that
+/// differs from the node's.
 pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
     let mut members = state.members.keys().filter_map(|node| state.member(*node));
     if let Some(older) = members.find(|member| !release::is_supported(&member.release)) {

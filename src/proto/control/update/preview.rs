@@ -84,14 +84,13 @@ impl State {
         let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else {
             return Some((preview.release, Origin::Upload));
         };
-        Some((
-            preview.release,
-            if *sha256 == NO_DIGEST {
-                Origin::List
-            } else {
-                Origin::Hub(*sha256)
-            },
-        ))
+
+        let origin = if *sha256 == NO_DIGEST {
+            Origin::List
+        } else {
+            Origin::Hub(*sha256)
+        };
+        Some((preview.release, origin))
     }
 
     /// The last check of a release and its time, unless an admin has since cancelled it or begun an
@@ -106,11 +105,10 @@ impl State {
             .audit
             .entries()
             .rfind(|entry| actions.contains(&entry.record.action))?;
-        let detail = entry
-            .record
-            .detail
-            .as_ref()
-            .filter(|_| entry.record.action == AuditAction::CheckRelease)?;
-        Some((detail, entry.by.at_ms))
+        if entry.record.action != AuditAction::CheckRelease {
+            return None;
+        }
+
+        Some((entry.record.detail.as_ref()?, entry.by.at_ms))
     }
 }

@@ -43,6 +43,7 @@ pub fn decode(
     if text == NOTHING_READ {
         return Ok(Context::new());
     }
+
     if text.len() > TOKEN_BYTES_MAX {
         return Err(BadContext);
     }
@@ -58,6 +59,7 @@ pub fn decode(
     if differs != 0 || *version != VERSION {
         return Err(BadContext);
     }
+
     match postcard::take_from_bytes::<Context>(body) {
         Ok((context, [])) if context.is_canonical() => Ok(context),
         Ok(_) | Err(_) => Err(BadContext),

@@ -18,7 +18,7 @@ pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
     }
 }
 
-/// The same for a text whose comma is known to be the decimal mark.
+/// Like [`with_point`], for a text whose comma is known to be the decimal mark.
 pub fn from_decimal_comma(text: &str) -> Option<String> {
     ungrouped(text.trim(), ',', '.')
 }
@@ -42,7 +42,7 @@ fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
     let (whole, fraction) = unsigned
         .split_once(decimal_mark)
         .map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
-    // One number has one kind of mark.
+    // A number uses only one kind of thousands separator.
     let mark = whole
         .chars()
         .find(|letter| GROUP_MARKS.contains(letter))
@@ -57,6 +57,7 @@ fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
     {
         return None;
     }
+
     let whole = groups.concat();
     Some(fraction.map_or_else(
         || format!("{sign}{whole}"),

@@ -24,7 +24,7 @@ pub(super) struct Write<'w> {
     /// The context of the client's read. Later values and elements stay. With `None` the write
     /// replaces everything.
     pub(super) seen: Option<&'w Context>,
-    /// Set if its adds are noted: see [`super::retries`].
+    /// The id of the request, if its adds are noted: see [`super::retries`].
     pub(super) request: Option<u64>,
 }
 
@@ -49,16 +49,16 @@ impl Field {
         }
     }
 
-    /// Removes the items that `goes` selects. Each total leaves a reset behind.
-    fn remove_items(&mut self, write: &Write<'_>, goes: impl Fn(&Item) -> bool) {
-        let gone: Vec<Item> = self
+    /// Removes the items that `should_remove` selects. Each total leaves a reset behind.
+    fn remove_items(&mut self, write: &Write<'_>, should_remove: impl Fn(&Item) -> bool) {
+        let removed: Vec<Item> = self
             .items
-            .extract_if(.., |item| item.shape().is_some() && goes(item))
+            .extract_if(.., |item| item.shape().is_some() && should_remove(item))
             .collect();
-        for item in gone {
+        for item in removed {
             if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
-                // No other owner has seen a total of this very write, and the write may begin
-                // another.
+                // A total that this write began needs no reset, because no other owner has seen it.
+                // The write may also begin another total under the same dot.
                 if first == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot || !matches!(other.part, Part::Added { .. })
@@ -72,6 +72,7 @@ impl Field {
                 }
             }
         }
+
         let bases: Vec<Dot> = self
             .items
             .iter()
@@ -83,9 +84,9 @@ impl Field {
     }
 
     fn clear_children(&mut self, write: &Write<'_>) {
-        self.children
-            .values_mut()
-            .for_each(|child| child.clear(write));
+        for child in self.children.values_mut() {
+            child.clear(write);
+        }
         self.children.retain(|_, child| !child.is_empty());
     }
 
@@ -100,10 +101,16 @@ impl Field {
 
     /// Checks the field's shape, and removes the items of concurrent writes with another shape,
     /// which would reappear later.
-    fn demand(&mut self, shape: Shape, fault: Fault, write: &Write<'_>) -> Result<(), Fault> {
+    fn require_shape(
+        &mut self,
+        shape: Shape,
+        fault: Fault,
+        write: &Write<'_>,
+    ) -> Result<(), Fault> {
         if !self.allows(shape) {
             return Err(fault);
         }
+
         let has_base = self.base(shape).is_some();
         self.remove_items(write, |item| {
             item.shape() != Some(shape) || !has_base && matches!(item.part, Part::Value(_))
@@ -119,8 +126,8 @@ impl Field {
 
     /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins
     /// over this one.
-    fn keep(&mut self, empty: &str, write: &Write<'_>) {
-        if !self.is_there() {
+    fn keep_as_empty(&mut self, empty: &str, write: &Write<'_>) {
+        if !self.exists() {
             self.push(Item {
                 stamp: Stamp(0),
                 ..write.item(Part::Value(empty.to_owned()))
@@ -128,7 +135,8 @@ impl Field {
         }
     }
 
-    /// `json` has no spaces, and this field has `depth` parents.
+    /// Replaces the field's value by `json`, which must have no spaces. `depth` is the number of
+    /// the field's ancestors.
     pub(super) fn set(&mut self, json: &str, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
         self.clear(write);
         if !json.starts_with('{') || json == "{}" {
@@ -137,9 +145,11 @@ impl Field {
         }
         let members: BTreeMap<String, &RawValue> =
             serde_json::from_str(json).map_err(|_lone_surrogate| Fault::NoObject)?;
-        members.into_iter().try_for_each(|(name, value)| {
-            self.child(name, depth)?.set(value.get(), depth + 1, write)
-        })
+        for (name, value) in members {
+            self.child(name, depth)?
+                .set(value.get(), depth + 1, write)?;
+        }
+        Ok(())
     }
 
     fn child(&mut self, name: String, depth: usize) -> Result<&mut Self, Fault> {
@@ -157,7 +167,7 @@ impl Field {
                     fault,
                 })?;
         }
-        self.keep("{}", write);
+        self.keep_as_empty("{}", write);
         Ok(())
     }
 
@@ -171,17 +181,19 @@ impl Field {
         let Some((name, rest)) = path.split_first() else {
             return self.change(change, depth, write);
         };
-        self.demand(Shape::Map, Fault::NoMap, write)?;
+
+        self.require_shape(Shape::Map, Fault::NoMap, write)?;
         let child = self.child(name.clone(), depth)?;
         // Only the last field of a path can disappear. Keeping its parent keeps all ancestors.
-        let may_go = rest.is_empty() && child.is_there();
+        let may_disappear = rest.is_empty() && child.exists();
         child.edit(rest, depth + 1, change, write)?;
-        let has_gone = may_go && !child.is_there();
+        let has_disappeared = may_disappear && !child.exists();
         if child.is_empty() {
             self.children.remove(name);
         }
-        if has_gone {
-            self.keep("{}", write);
+
+        if has_disappeared {
+            self.keep_as_empty("{}", write);
         }
         Ok(())
     }
@@ -198,21 +210,21 @@ impl Field {
             Change::Enter if self.shape() == Some(Shape::Map) => {}
             Change::Enter => return self.set("{}", depth, write),
             Change::Put(elements) => {
-                self.demand(Shape::Set, Fault::NoSet, write)?;
+                self.require_shape(Shape::Set, Fault::NoSet, write)?;
                 let all: BTreeSet<&String> = elements.iter().collect();
                 self.items.retain(
-                    |item| !matches!(&item.part, Part::Element(there) if all.contains(there)),
+                    |item| !matches!(&item.part, Part::Element(stored) if all.contains(stored)),
                 );
-                elements
-                    .iter()
-                    .for_each(|element| self.push(write.item(Part::Element(element.clone()))));
-                self.keep("[]", write);
+                for element in elements {
+                    self.push(write.item(Part::Element(element.clone())));
+                }
+                self.keep_as_empty("[]", write);
             }
-            Change::Take(_) if !self.is_there() => {}
+            Change::Take(_) if !self.exists() => {}
             Change::Take(elements) => {
-                self.demand(Shape::Set, Fault::NoSet, write)?;
+                self.require_shape(Shape::Set, Fault::NoSet, write)?;
                 self.take(&elements.iter().map(String::as_str).collect(), write);
-                self.keep("[]", write);
+                self.keep_as_empty("[]", write);
             }
         }
         Ok(())
@@ -224,7 +236,7 @@ impl Field {
         (least, most): (Option<i64>, Option<i64>),
         write: &Write<'_>,
     ) -> Result<(), Fault> {
-        self.demand(Shape::Counter, Fault::NoCounter, write)?;
+        self.require_shape(Shape::Counter, Fault::NoCounter, write)?;
         let old = self.sum();
         match old.saturating_add(amount.into()) {
             // A merge may have left the counter out of range. An add towards the range is allowed.
@@ -239,6 +251,7 @@ impl Field {
             new if most.is_some_and(|most| new > most.into()) => return Err(Fault::TooHigh),
             _ => {}
         }
+
         let own = self
             .items
             .iter()
@@ -263,7 +276,7 @@ impl Field {
 
     fn take(&mut self, elements: &BTreeSet<&str>, write: &Write<'_>) {
         self.items.retain(|item| {
-            !matches!(&item.part, Part::Element(there) if elements.contains(there.as_str()) && write.has_seen(item.dot))
+            !matches!(&item.part, Part::Element(stored) if elements.contains(stored.as_str()) && write.has_seen(item.dot))
         });
         let Some((of, list)) = self
             .base(Shape::Set)
@@ -271,6 +284,7 @@ impl Field {
         else {
             return;
         };
+
         let listed = elements_of(list)
             .into_iter()
             .map(patch::canonical)
@@ -282,9 +296,9 @@ impl Field {
             })
             .collect();
         self.items.retain(|item| !taken.contains(&item.part));
-        taken
-            .into_iter()
-            .for_each(|part| self.push(write.item(part)));
+        for part in taken {
+            self.push(write.item(part));
+        }
     }
 
     /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has
@@ -292,23 +306,26 @@ impl Field {
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
         self.visit(&mut |item| {
-            stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp))
+            if matches!(item.part, Part::Reset { .. }) {
+                stamps.push(item.stamp);
+            }
         });
         if stamps.is_empty() {
             return;
         }
+
         stamps.sort_unstable();
         let too_many = stamps.iter().rev().nth(RESETS_MAX).copied();
         let too_old = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
         self.forget_resets_before(
             too_many
-                .max(self.last_too_heavy())
+                .max(self.names_limit_stamp())
                 .map_or(too_old, |stamp| stamp.max(too_old)),
         );
     }
 
     /// The removal at which the names of removed fields pass their limit, counted from the latest.
-    fn last_too_heavy(&self) -> Option<Stamp> {
+    fn names_limit_stamp(&self) -> Option<Stamp> {
         let mut names = Vec::new();
         self.list_removed_names(&mut names);
         names.sort_unstable();
@@ -330,7 +347,9 @@ impl Field {
         let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
         for (name, child) in &self.children {
             let stamp = child.list_removed_names(names);
-            names.extend((!child.is_there()).then_some((stamp, name.len())));
+            if !child.exists() {
+                names.push((stamp, name.len()));
+            }
             latest = latest.max(stamp);
         }
         latest
@@ -342,9 +361,9 @@ impl Field {
             item.stamp >= stamp
                 || !matches!(&item.part, Part::Reset { first, .. } if !runs.contains(first))
         });
-        self.children
-            .values_mut()
-            .for_each(|child| child.forget_resets_before(stamp));
+        for child in self.children.values_mut() {
+            child.forget_resets_before(stamp);
+        }
         self.children.retain(|_, child| !child.is_empty());
     }
 }

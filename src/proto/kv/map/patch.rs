@@ -13,7 +13,7 @@ use crate::kv::pointer;
 /// Levels of fields in a record.
 pub const DEPTH_MAX: usize = 8;
 pub const NAME_BYTES_MAX: usize = 255;
-const WORDS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
+const OPERATORS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
 
 /// Sent between nodes: variants are appended, never reordered. All texts are JSON without spaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub enum Change {
 pub struct Patch {
     /// Each change with the path of its field. They apply in order, all or none.
     pub edits: Vec<(Vec<String>, Change)>,
-    /// Counted from the write.
+    /// The time to live, counted from the write.
     pub ttl_ms: Option<u64>,
 }
 
@@ -115,26 +115,33 @@ pub(super) fn object(body: &[u8]) -> Result<String, Fault> {
     read_object(body).map_err(|_for_patches| Fault::NoObject)
 }
 
-/// One spelling for each element: `"\u00e4"` is `"ä"`.
+/// The canonical spelling of an element, so that `"\u00e4"` and `"ä"` are equal.
 pub(super) fn canonical(element: &str) -> Cow<'_, str> {
-    let text = Some(element)
-        .filter(|it| it.contains('\\'))
-        .and_then(|it| serde_json::from_str::<String>(it).ok());
-    text.and_then(|text| serde_json::to_string(&text).ok())
-        .map_or(Cow::Borrowed(element), Cow::Owned)
+    if element.contains('\\')
+        && let Ok(text) = serde_json::from_str::<String>(element)
+        && let Ok(json) = serde_json::to_string(&text)
+    {
+        return Cow::Owned(json);
+    }
+    Cow::Borrowed(element)
 }
 
 fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json).ok()
 }
 
-fn elements(word: &str, list: &RawValue) -> Result<Vec<String>, String> {
+fn elements(operator: &str, list: &RawValue) -> Result<Vec<String>, String> {
     let all = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
     let all = all.filter(|all| {
         all.iter()
             .all(|one| !one.get().starts_with(['[', '{', 'n']))
     });
-    let all = all.ok_or_else(|| format!("`{word}` takes a list of texts, numbers or booleans"))?;
+    let all = all.ok_or_else(|| {
+        format!(
+            "`{word}` takes a list of texts, numbers or booleans",
+            word = operator
+        )
+    })?;
     if all.len() > ITEMS_MAX {
         return Err(Fault::TooManyItems.to_string());
     }
@@ -145,24 +152,33 @@ fn elements(word: &str, list: &RawValue) -> Result<Vec<String>, String> {
 }
 
 /// The changes of one object of operations.
-fn changes(words: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
-    let number = |word: &str| {
-        let parsed = words
-            .get(word)
+fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
+    let number = |operator: &str| {
+        let parsed = operators
+            .get(operator)
             .map(|json| json.get().parse::<i64>())
             .transpose();
-        parsed.map_err(|_no_integer| format!("`{word}` takes a whole number that fits 64 bits"))
+        parsed.map_err(|_no_integer| {
+            format!(
+                "`{word}` takes a whole number that fits 64 bits",
+                word = operator
+            )
+        })
     };
-    let has_only = |allowed: &[&str]| words.keys().all(|word| allowed.contains(&word.as_str()));
-    match (number("add")?, words.get("set"), words.get("remove")) {
+    let has_only = |allowed: &[&str]| {
+        operators
+            .keys()
+            .all(|operator| allowed.contains(&operator.as_str()))
+    };
+    match (number("add")?, operators.get("set"), operators.get("remove")) {
         (Some(amount), ..) if has_only(&["add", "least", "most"]) => {
             Ok(vec![Change::Add { amount, least: number("least")?, most: number("most")? }])
         }
-        (_, Some(json), _) if words.len() == 1 => Ok(vec![Change::Set(json.get().to_owned())]),
-        (.., Some(json)) if words.len() == 1 && json.get() == "true" => Ok(vec![Change::Remove]),
+        (_, Some(json), _) if operators.len() == 1 => Ok(vec![Change::Set(json.get().to_owned())]),
+        (.., Some(json)) if operators.len() == 1 && json.get() == "true" => Ok(vec![Change::Remove]),
         (.., take) if has_only(&["put", "remove"]) => {
             let take = take.map(|list| elements("remove", list).map(Change::Take).map_err(|why| why + ", or `true`"));
-            take.into_iter().chain(words.get("put").map(|list| elements("put", list).map(Change::Put))).collect()
+            take.into_iter().chain(operators.get("put").map(|list| elements("put", list).map(Change::Put))).collect()
         }
         _ => {
             Err("give one operation: `add` with `least` and `most`, `put` with `remove`, `set`, or `remove`".to_owned())
@@ -184,11 +200,17 @@ impl Patch {
 
     fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), String> {
         match members(json).filter(|members| !members.is_empty()) {
-            Some(words) if words.keys().any(|word| WORDS.contains(&word.as_str())) => {
-                let changes = changes(&words).map_err(|why| format!("{}: {why}", named(&path)))?;
-                changes
-                    .into_iter()
-                    .try_for_each(|change| self.push(path.clone(), change))
+            Some(operators)
+                if operators
+                    .keys()
+                    .any(|operator| OPERATORS.contains(&operator.as_str())) =>
+            {
+                let changes =
+                    changes(&operators).map_err(|why| format!("{}: {why}", named(&path)))?;
+                for change in changes {
+                    self.push(path.clone(), change)?;
+                }
+                Ok(())
             }
             Some(fields) if path.len() < DEPTH_MAX => {
                 fields.into_iter().try_for_each(|(name, value)| {
@@ -215,9 +237,8 @@ impl Patch {
     /// Parses a JSON merge patch. The error names the field.
     pub fn of_merge_patch(body: &[u8]) -> Result<Self, String> {
         let mut patch = Self::default();
-        patch
-            .read_merge_patch(&[], &read_object(body)?)
-            .map(|()| patch)
+        patch.read_merge_patch(&[], &read_object(body)?)?;
+        Ok(patch)
     }
 
     fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), String> {
@@ -227,15 +248,10 @@ impl Patch {
             if json.starts_with('{') {
                 self.push(path.clone(), Change::Enter)?;
                 self.read_merge_patch(&path, json)?;
+            } else if json == "null" {
+                self.push(path, Change::Remove)?;
             } else {
-                self.push(
-                    path,
-                    if json == "null" {
-                        Change::Remove
-                    } else {
-                        Change::Set(json.to_owned())
-                    },
-                )?;
+                self.push(path, Change::Set(json.to_owned()))?;
             }
         }
         Ok(())

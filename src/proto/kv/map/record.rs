@@ -70,13 +70,13 @@ pub(super) enum Shape {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Field {
-    /// Sorted, so the latest comes last.
+    /// The items are sorted, so the latest comes last.
     pub(super) items: Vec<Item>,
     pub(super) children: BTreeMap<String, Field>,
 }
 
 impl Item {
-    /// None for an item that shows nothing itself.
+    /// The shape that this item gives its field, or `None` if the item is not visible itself.
     pub(super) fn shape(&self) -> Option<Shape> {
         match &self.part {
             Part::Value(json) if json == "{}" => Some(Shape::Map),
@@ -130,17 +130,17 @@ impl Field {
             .max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
-    /// Whether it has a shape. A patch removes fields in the order of their names, so the search
-    /// begins at the end.
-    pub(super) fn is_there(&self) -> bool {
-        self.latest_item().is_some() || self.children.values().rev().any(Self::is_there)
+    /// Whether the field has a shape. A patch removes fields in the order of their names, so the
+    /// search begins at the end.
+    pub(super) fn exists(&self) -> bool {
+        self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
     /// Whether the field has this shape or none. Each edit checks all its parents, so the check of
     /// a map avoids a walk.
     pub(super) fn allows(&self, shape: Shape) -> bool {
         let is_map_at_most = self.latest_item().is_none_or(|(.., own)| own == Shape::Map);
-        shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|there| there == shape)
+        shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|current| current == shape)
     }
 
     /// The latest write decides the shape. `None` if the field does not exist.
@@ -162,18 +162,17 @@ impl Field {
 
     pub(super) fn sum(&self) -> i128 {
         let mut resets = BTreeMap::new();
-        for item in self
-            .items
-            .iter()
-            .filter(|_| !Mutant::ForgetARemovedTotal.is_on())
-        {
-            if let Part::Reset { first, last, sum } = item.part {
+        for item in &self.items {
+            if !Mutant::ForgetARemovedTotal.is_on()
+                && let Part::Reset { first, last, sum } = item.part
+            {
                 resets
                     .entry(first)
                     .and_modify(|known: &mut (u64, i128)| *known = (last, sum).max(*known))
                     .or_insert((last, sum));
             }
         }
+
         let base = self
             .base(Shape::Counter)
             .and_then(|(_, json)| json.parse().ok())
@@ -184,6 +183,7 @@ impl Field {
             };
             Some(sum.saturating_sub(resets.get(&item.run()?).map_or(0, |(_, sum)| *sum)))
         };
+
         self.items
             .iter()
             .filter_map(counted)
@@ -209,14 +209,15 @@ impl Field {
                 | Part::Added { .. } => {}
             }
         }
+
         let mut all = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
         all.retain(|element| {
             let element: Cow<'_, str> = patch::canonical(element);
-            let stays = !taken.contains(&*element);
-            if stays {
+            let is_kept = !taken.contains(&*element);
+            if is_kept {
                 put.remove(&*element);
             }
-            stays
+            is_kept
         });
         all.extend(put);
         all
@@ -264,7 +265,7 @@ impl Field {
             + self
                 .children
                 .values()
-                .filter(|child| child.is_there())
+                .filter(|child| child.exists())
                 .map(|child| 1 + child.count())
                 .sum::<usize>()
     }
@@ -291,20 +292,21 @@ impl Field {
     }
 
     pub(super) fn merge(
-        (one, seen): (Self, Side<'_>),
-        (mut other, seen_there): (Self, Side<'_>),
+        (one, this_side): (Self, Side<'_>),
+        (mut other, other_side): (Self, Side<'_>),
     ) -> Self {
         let kept = one
             .items
             .iter()
-            .filter(|item| !seen_there.has_removed(item, &other.items));
+            .filter(|item| !other_side.has_removed(item, &other.items));
         let added = other
             .items
             .iter()
-            .filter(|item| !seen.has_removed(item, &one.items));
+            .filter(|item| !this_side.has_removed(item, &one.items));
         let mut items: Vec<Item> = kept.chain(added).cloned().collect();
         items.sort();
         items.dedup();
+
         let mut pairs: Vec<_> = one
             .children
             .into_iter()
@@ -322,9 +324,10 @@ impl Field {
                 .into_iter()
                 .map(|(name, child)| (Self::default(), child, name)),
         );
+
         let merged = pairs
             .into_iter()
-            .map(|(one, other, name)| (name, Self::merge((one, seen), (other, seen_there))));
+            .map(|(one, other, name)| (name, Self::merge((one, this_side), (other, other_side))));
         Self {
             items,
             children: merged.filter(|(_, child)| !child.is_empty()).collect(),
@@ -356,10 +359,9 @@ pub(super) mod flat {
         all: &mut Vec<(usize, &'f str, &'f [Item])>,
     ) {
         all.push((depth, name, &field.items));
-        field
-            .children
-            .iter()
-            .for_each(|(name, child)| list(child, depth + 1, name, all));
+        for (name, child) in &field.children {
+            list(child, depth + 1, name, all);
+        }
     }
 
     pub(in crate::kv::map) fn serialize<S: Serializer>(
@@ -383,9 +385,10 @@ pub(super) mod flat {
             let parent = (1..depth).try_fold(&mut root, |field, _| {
                 field.children.values_mut().next_back()
             });
-            let parent = parent
-                .filter(|_| depth <= DEPTH_MAX)
-                .ok_or_else(|| D::Error::custom("a field has no parent"))?;
+            let parent = match parent {
+                Some(parent) if depth <= DEPTH_MAX => parent,
+                Some(_) | None => return Err(D::Error::custom("a field has no parent")),
+            };
             parent.children.insert(
                 name,
                 Field {

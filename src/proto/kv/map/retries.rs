@@ -28,9 +28,9 @@ pub(super) fn request(op: OpId, digest: u64) -> u64 {
     checksum::sha256_u64(&[&op.0.to_le_bytes(), &digest.to_le_bytes()])
 }
 
-/// The `answer` of a keyed operation, which a record has no other use for. It tells the operations
-/// of format level 4 from those that a peer of 0.5.0 may merge too, and whose copies must therefore
-/// stay apart.
+/// The `answer` of a keyed operation, for which a record has no other use. It distinguishes the
+/// operations of format level 4 from those that a peer of 0.5.0 may merge too, and whose copies
+/// must therefore stay separate.
 pub(super) fn mark(is_noted: bool) -> Context {
     let mut mark = Context::new();
     if is_noted {
@@ -133,31 +133,31 @@ impl Field {
             .then_some(amount)
     }
 
-    /// What the totals have in excess. A removal that has seen one copy of an add has removed the
-    /// add.
+    /// The amount by which the totals exceed the true sum because of retries. A removal that has
+    /// seen one copy of an add has removed the add.
     pub(super) fn counted_twice(&self) -> i128 {
         let mut excess = 0;
-        for notes in self
-            .repeated_adds()
-            .values()
-            .filter(|_| !Mutant::CountBothCopies.is_on())
-        {
+        for notes in self.repeated_adds().values() {
+            if Mutant::CountBothCopies.is_on() {
+                continue;
+            }
+
             let counted: Vec<i64> = notes
                 .iter()
                 .filter_map(|note| self.counted_amount(note))
                 .collect();
-            let rightful = usize::from(counted.len() == notes.len());
+            let valid_copies = usize::from(counted.len() == notes.len());
             excess += counted
                 .into_iter()
-                .skip(rightful)
+                .skip(valid_copies)
                 .map(i128::from)
                 .sum::<i128>();
         }
         excess
     }
 
-    /// Tells a new request from an earlier one with the same key and body, whose notes are still
-    /// here.
+    /// The first id from `request` on that no note uses. It distinguishes a new request from an
+    /// earlier one with the same key and body, whose notes are still stored.
     pub(super) fn unused_request(&self, mut request: u64) -> u64 {
         while self
             .items
@@ -181,16 +181,16 @@ impl Field {
         notes.sort_unstable();
         let too_many = notes.iter().rev().nth(NOTES_MAX).copied();
         let remembered: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
-        let stays = |note: &Item| {
+        let should_keep = |note: &Item| {
             Some((note.stamp, note.dot)) > too_many
                 && (policy == KeyedAdds::Retained || remembered.contains(&note.dot))
         };
-        self.retain_adds(&stays, true);
+        self.retain_adds(&should_keep, true);
     }
 
-    /// Keeps the notes for which `stays` holds. With `keeps_sums`, it also keeps those that correct
-    /// a sum.
-    pub(super) fn retain_adds(&mut self, stays: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
+    /// Keeps the notes for which `should_keep` holds. With `keeps_sums`, it also keeps those
+    /// that correct a sum.
+    pub(super) fn retain_adds(&mut self, should_keep: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
         let corrects = |notes: &[&Item]| {
             keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
         };
@@ -201,12 +201,12 @@ impl Field {
             .map(|(request, _)| request)
             .collect();
         self.items.retain(|item| {
-            request_of(item).is_none_or(|request| needed.contains(&request) || stays(item))
+            request_of(item).is_none_or(|request| needed.contains(&request) || should_keep(item))
         });
 
-        self.children
-            .values_mut()
-            .for_each(|child| child.retain_adds(stays, keeps_sums));
+        for child in self.children.values_mut() {
+            child.retain_adds(should_keep, keeps_sums);
+        }
         self.children.retain(|_, child| !child.is_empty());
     }
 }

@@ -76,7 +76,7 @@ impl Owner {
         self.counter += 1;
         let memory = Memory {
             now_ms: 0,
-            just_begun: false,
+            has_just_started: false,
         };
         let mint = NewVersion {
             actor: self.actor,

@@ -18,11 +18,11 @@ use ringfort_base::{checksum, time};
 /// Concurrent values of one key. A write beyond this gets 409, and the client must merge.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused
+/// An `Idempotency-Key` is never evicted within this time of its write. The new write is refused
 /// instead.
 const RETRY_WINDOW_MS: u64 = 30_000;
 
-/// Only `Applied` changes anything.
+/// The result of [`apply`]. Only `Applied` changes the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Applied {
@@ -72,21 +72,25 @@ pub enum Refusal {
     Field { edit: Option<u16>, fault: Fault },
 }
 
+/// Applies `update` to the object of a key. `mint` supplies the dot and the time of the new
+/// version.
 pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome {
     let empty = Object::default();
     let old = old.unwrap_or(&empty);
     if update.kind == Kind::Map {
         return map::apply(old, update, mint);
     }
+
     let digest = digest(update);
     if let Some(seen) = old
         .ops
         .iter()
         .find(|seen| seen.id == update.op && mint.memory.holds(seen))
     {
-        return repeat(seen, digest);
+        return repeated_outcome(seen, digest);
     }
-    if let Some(refusal) = refuse(old, update, mint) {
+
+    if let Some(refusal) = refusal_of(old, update, mint) {
         return Outcome::Refused(refusal);
     }
     let dot = Dot {
@@ -98,10 +102,12 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
         Basis::Read(Some(read)) => read.clone(),
         Basis::Read(None) | Basis::Current => old.context.clone(),
     };
+
     let mut siblings = kept(old, update.kind, &read);
     if siblings.len() >= SIBLINGS_MAX {
         return Outcome::Refused(Refusal::TooManySiblings);
     }
+
     // A push would reserve room for four, and an import has a hundred thousand objects in memory.
     siblings.reserve_exact(1);
     if update.kind == Kind::Lww && old.top() > Some((stamp, dot)) {
@@ -114,16 +120,18 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
             mint.now_ms.saturating_add(mint.behind_ms),
         ));
     }
+
     siblings.sort_by_key(|sibling| sibling.dot);
+
     let mut context = old.context.clone();
     context.merge(&read);
     context.add_run(dot);
-    let answer = answer_context(&siblings, &context, &read, dot);
-    let ops = remembered(
+    let client_context = context_for_client(&siblings, &context, &read, dot);
+    let ops = remembered_ops(
         old,
         update,
         mint.memory,
-        seen_op(update, dot, stamp, digest, &answer),
+        seen_op(update, dot, stamp, digest, &client_context),
     );
     Outcome::Applied {
         object: Object {
@@ -131,7 +139,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
             siblings,
             ops,
         },
-        context: answer,
+        context: client_context,
         stamp,
     }
 }
@@ -163,12 +171,13 @@ pub fn remint(
         actor: mint.actor,
         counter: mint.counter,
     };
+
     let highest = old.top().map_or(above, |(stamp, _)| stamp.max(above));
     let stamp = Stamp::after(mint.stamp_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
     let seen = seen_op(update, dot, stamp, digest(update), &context);
-    let ops = remembered(old, update, mint.memory, seen);
+    let ops = remembered_ops(old, update, mint.memory, seen);
     let siblings = vec![written(
         update,
         dot,
@@ -193,25 +202,25 @@ pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
     !update.keyed && old.has(minted)
 }
 
-fn repeat(seen: &SeenOp, digest: u64) -> Outcome {
+fn repeated_outcome(seen: &SeenOp, digest: u64) -> Outcome {
     if seen.digest != digest {
         return Outcome::Refused(Refusal::OpReused);
     }
-    let alone = || {
+    let own_write_only = || {
         let mut context = Context::new();
         context.add(seen.dot);
         context
     };
     Outcome::Duplicate {
-        context: seen.answer.clone().unwrap_or_else(alone),
+        context: seen.answer.clone().unwrap_or_else(own_write_only),
         stamp: seen.stamp,
     }
 }
 
-fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
+fn refusal_of(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
     let now_ms = mint.now_ms;
     let lww = update.kind == Kind::Lww;
-    let condition = match &update.condition {
+    let refusal = match &update.condition {
         Condition::None => None,
         Condition::OlderThan(limit) => old
             .top()
@@ -224,26 +233,29 @@ fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
             .is_some()
             .then_some(Refusal::ConditionFailed),
         Condition::Matches(etags) => {
-            let named = |etag: &String| etag == "*" || *etag == old.etag(now_ms);
-            let fits = old.live(now_ms).next().is_some() && etags.iter().any(named);
+            let matches_etag = |etag: &String| etag == "*" || *etag == old.etag(now_ms);
+            let fits = old.live(now_ms).next().is_some() && etags.iter().any(matches_etag);
             (!fits).then_some(Refusal::ConditionFailed)
         }
     };
-    condition
-        .or_else(|| (update.keyed && is_flooded(old, mint.memory)).then_some(Refusal::TooManyOps))
+
+    if refusal.is_none() && update.keyed && is_flooded(old, mint.memory) {
+        return Some(Refusal::TooManyOps);
+    }
+    refusal
 }
 
 /// Whether one more `Idempotency-Key` would evict one that a client may still retry.
 fn is_flooded(old: &Object, memory: Memory) -> bool {
-    let young_above = memory
+    let recent_from_ms = memory
         .now_ms
         .saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
-    let young = old
+    let recent = old
         .ops
         .iter()
-        .filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= young_above);
+        .filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= recent_from_ms);
     old.ops.len() >= KEYED_OPS_MAX
-        && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
+        && recent.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
 /// The old siblings that stay: those that the writer has not read under any of their dots. None
@@ -269,6 +281,7 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     }
 }
 
+/// The sibling that `update` creates. Its time to live counts from `now_ms`.
 pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
         Action::Put {
@@ -284,6 +297,7 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
         ),
         Action::Delete | Action::Patch(_) => (Content::Tombstone, None),
     };
+
     Sibling {
         dot,
         stamp,
@@ -295,7 +309,7 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
 /// The context to return to the writer. It is the object's whole context if no unread sibling
 /// remains. Otherwise it covers the runs that the writer had read, its own write, and the remaining
 /// siblings that it had read.
-fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot) -> Context {
+fn context_for_client(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot) -> Context {
     let seen = |sibling: &&Sibling| sibling.dot == dot || read.covers(sibling.dot);
     if siblings.iter().all(|sibling| seen(&sibling)) {
         return all.clone();
@@ -303,7 +317,7 @@ fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot)
     read.narrowed(siblings.iter().filter(seen).map(|sibling| sibling.dot))
 }
 
-/// `None` if the operation need not be remembered.
+/// The entry that remembers this operation, or `None` if it need not be remembered.
 fn seen_op(
     update: &Update,
     dot: Dot,
@@ -323,7 +337,12 @@ fn seen_op(
 }
 
 /// The operations that are still remembered, with the new one.
-fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>) -> Vec<SeenOp> {
+fn remembered_ops(
+    old: &Object,
+    update: &Update,
+    memory: Memory,
+    new: Option<SeenOp>,
+) -> Vec<SeenOp> {
     let fresh = |seen: &&SeenOp| memory.holds(seen);
     let kept = |seen: &&SeenOp| {
         seen.id != update.op
@@ -333,6 +352,7 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
                 .filter(fresh)
                 .any(|other| other.id == seen.id)
     };
+
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
     // Under heavy load the oldest random ids are dropped. They only guard against forwards of the
     // last seconds.
@@ -344,6 +364,7 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
     if update.keyed {
         keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
     }
+
     ops.reserve_exact(usize::from(new.is_some()));
     ops.extend(new);
     ops

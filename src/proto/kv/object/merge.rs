@@ -22,8 +22,8 @@ pub(super) const KEYED_OPS_MAX: usize = 64;
 /// had not seen.
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
-/// The result may exceed the limit on siblings of a write, because a merge never drops a concurrent
-/// value.
+/// Merges two copies of a key. The result may exceed a write's limit on siblings, because a merge
+/// never drops a concurrent value.
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();
@@ -31,6 +31,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if kind == Kind::Map {
         return map::merge(a, b);
     }
+
     let mut context = a.context.clone();
     context.merge(&b.context);
     let ops = operations(a, b);
@@ -49,6 +50,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if Mutant::MergeDropsASibling.is_on() {
         siblings.truncate(1);
     }
+
     Object {
         context,
         siblings,
@@ -76,17 +78,18 @@ fn concurrent(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
 /// Whether this side applied the operation with these dots, and a writer that had seen it replaced
 /// it.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
-    let heard = |dot: &&Dot| side.context.covers(**dot) && !side.has(**dot);
-    let holds = dots.iter().any(|dot| side.has(*dot));
-    let knows = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
+    let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has(**dot);
+    let holds_a_copy = dots.iter().any(|dot| side.has(*dot));
+    let is_remembered = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
     // If one copy is gone and another stays, there are two cases. If both are remembered, they were
     // merged. Otherwise a client read the missing copy elsewhere and replaced it, which replaces
     // the whole operation.
-    let elsewhere = |dot: &&Dot| heard(dot) && !knows(dot) && dots.iter().any(knows);
-    if holds {
-        dots.iter().any(|dot| elsewhere(&dot))
+    let is_replaced_elsewhere =
+        |dot: &&Dot| is_dropped(dot) && !is_remembered(dot) && dots.iter().any(is_remembered);
+    if holds_a_copy {
+        dots.iter().any(|dot| is_replaced_elsewhere(&dot))
     } else {
-        dots.iter().any(|dot| heard(&dot))
+        dots.iter().any(|dot| is_dropped(&dot))
     }
 }
 
@@ -115,6 +118,7 @@ fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
             None => ops.push(op.clone()),
         }
     }
+
     // Stamps respect causality, whereas `until_ms` comes from the clocks of different runs.
     ops.sort_by_key(|op| (op.stamp, op.dot));
     keep_latest(&mut ops, is_random, RANDOM_OPS_MAX);
@@ -131,14 +135,14 @@ pub(super) fn is_random(op: &SeenOp) -> bool {
     op.answer.is_none()
 }
 
-/// Keeps the latest `max` operations of one sort. All copies of an operation are dropped together,
-/// because a remaining copy would imply that this node never had the others.
-pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_of_sort: fn(&SeenOp) -> bool, max: usize) {
+/// Keeps the latest `max` of the selected operations. All copies of an operation are dropped
+/// together, because a remaining copy would imply that this node never had the others.
+pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_selected: fn(&SeenOp) -> bool, max: usize) {
     if ops.len() <= max {
         return;
     }
     let mut ids: Vec<OpId> = Vec::with_capacity(ops.len());
-    for op in ops.iter().rev().filter(|op| is_of_sort(op)) {
+    for op in ops.iter().rev().filter(|op| is_selected(op)) {
         if !ids.contains(&op.id) {
             ids.push(op.id);
         }

@@ -33,7 +33,7 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
 /// The operations of these tests are remembered until 1,000,000.
 const MEMORY: Memory = Memory {
     now_ms: 900_000,
-    just_begun: false,
+    has_just_started: false,
 };
 
 fn mint(node: u64, counter: u64) -> NewVersion {
@@ -448,7 +448,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     let begun = NewVersion {
         memory: Memory {
             now_ms: 9_000_000,
-            just_begun: true,
+            has_just_started: true,
         },
         ..mint(1, 65)
     };
@@ -463,7 +463,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     let later = NewVersion {
         memory: Memory {
             now_ms: 9_000_000,
-            just_begun: false,
+            has_just_started: false,
         },
         ..mint(1, 65)
     };
@@ -475,7 +475,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     let behind = NewVersion {
         memory: Memory {
             now_ms: 5,
-            just_begun: false,
+            has_just_started: false,
         },
         ..mint(1, 65)
     };

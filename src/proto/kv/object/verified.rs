@@ -35,7 +35,8 @@ enum ContentRef<'b> {
     Tombstone,
 }
 
-/// Its values are parts of `sealed`, and keep all of it in memory.
+/// Decodes an object without copying its values. They are slices of `sealed`, and keep all of it in
+/// memory.
 pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
     let ObjectRef {
         context,
@@ -57,6 +58,7 @@ pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
             content,
         }
     };
+
     Ok(Object {
         context,
         siblings: siblings.iter().map(sibling).collect(),
@@ -89,6 +91,7 @@ pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
         }
         sibling
     };
+
     Ok((
         Object {
             context,

@@ -7,12 +7,12 @@ use ringfort_base::limits::PEERS_MAX;
 
 /// One read per interval asks all owners: 500 a second.
 const SAMPLE_MS: u64 = 2;
-/// The samples of this time are taken in a row, so that they share their messages.
-const TOGETHER_MS: u64 = 40;
+/// The samples of a window of this length are taken in a row, so that they share their messages.
+const SAMPLE_WINDOW_MS: u64 = 40;
 /// After a pause, this many reads in a row may ask all owners.
 const BURST: u64 = 100;
 
-/// Whom a read asks at first.
+/// The owners that get the first requests of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fanout {
     All,
@@ -32,7 +32,7 @@ impl Sampler {
     /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the
     /// front, after this node.
     pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
-        let now_ms = now_ms.next_multiple_of(TOGETHER_MS);
+        let now_ms = now_ms.next_multiple_of(SAMPLE_WINDOW_MS);
         if self.due_ms < now_ms {
             self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;
             return Fanout::All;

@@ -82,18 +82,19 @@ pub enum Answer {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum OwnerState {
-    Nothing,
+    Pending,
     Digest(Option<Context>),
     /// The owner has sent its object or has merged a write-back.
     Object(Option<Context>),
-    /// It will not answer.
-    Gone,
+    /// The owner will not respond.
+    Unavailable,
 }
 
 impl OwnerState {
-    fn says_less_than(&self, before: &Self) -> bool {
-        match (self, before) {
-            (Self::Gone, Self::Object(_)) => true,
+    /// Whether this response shows less than the owner has already reported.
+    fn reports_less_than(&self, previous: &Self) -> bool {
+        match (self, previous) {
+            (Self::Unavailable, Self::Object(_)) => true,
             (Self::Digest(new) | Self::Object(new), Self::Object(Some(old))) => {
                 !new.as_ref().is_some_and(|new| new.includes(old))
             }
@@ -106,12 +107,13 @@ impl OwnerState {
 #[derive(Debug)]
 struct Owner {
     id: NodeId,
-    known: OwnerState,
-    asked_object: bool,
+    state: OwnerState,
+    is_object_requested: bool,
     /// The context of the last write-back sent to it.
     written_back: Option<Context>,
 }
 
+/// The state of one quorum read, from its first requests to the end of read repair.
 #[derive(Debug)]
 pub struct Read {
     kind: Kind,
@@ -120,18 +122,18 @@ pub struct Read {
     owners: Vec<Owner>,
     /// The answer must include this owner's copy.
     included: Option<NodeId>,
-    /// The first `asked` owners have been asked.
-    asked: usize,
+    /// The number of owners, from the start of `owners`, that have been sent a request.
+    owners_requested: usize,
     /// The merge of all objects so far.
     merged: Option<Arc<Object>>,
     /// How often `merged` has grown.
     round: u32,
     hedge_at_ms: u64,
     deadline_ms: u64,
-    answered: bool,
+    has_responded: bool,
     /// When the read closes, once it has answered.
     open_until_ms: u64,
-    todo: VecDeque<Effect>,
+    effects: VecDeque<Effect>,
 }
 
 impl Read {
@@ -151,10 +153,11 @@ impl Read {
                 all.push(owner);
             }
         }
+
         let owner = |id| Owner {
             id,
-            known: OwnerState::Nothing,
-            asked_object: false,
+            state: OwnerState::Pending,
+            is_object_requested: false,
             written_back: None,
         };
         let mut this = Self {
@@ -163,17 +166,18 @@ impl Read {
             settle,
             owners: all.into_iter().map(owner).collect(),
             included: None,
-            asked: 0,
+            owners_requested: 0,
             merged: None,
             round: 0,
             hedge_at_ms: now_ms + HEDGE_MS,
             deadline_ms,
-            answered: false,
+            has_responded: false,
             open_until_ms: 0,
-            todo: VecDeque::new(),
+            effects: VecDeque::new(),
         };
-        let _first = this.ask_object();
-        this.ask_digests(if fanout == Fanout::All {
+
+        let _first = this.request_object();
+        this.request_digests(if fanout == Fanout::All {
             usize::MAX
         } else {
             this.read.need
@@ -192,29 +196,29 @@ impl Read {
         }
     }
 
-    /// Makes sure that the first `count` owners are asked.
-    fn ask_digests(&mut self, count: usize) {
+    /// Requests a digest from each of the first `count` owners that has no request yet.
+    fn request_digests(&mut self, count: usize) {
         for owner in self
             .owners
             .iter()
             .take(count)
-            .skip(self.asked)
-            .filter(|owner| !owner.asked_object)
+            .skip(self.owners_requested)
+            .filter(|owner| !owner.is_object_requested)
         {
-            self.todo.push_back(Effect::AskDigest { to: owner.id });
+            self.effects.push_back(Effect::AskDigest { to: owner.id });
         }
-        self.asked = self.asked.max(count);
+        self.owners_requested = self.owners_requested.max(count);
     }
 
-    /// Asks the next owner for its object. Returns false if none is left.
-    fn ask_object(&mut self) -> bool {
+    /// Requests the object from the next owner. Returns false if no owner is left.
+    fn request_object(&mut self) -> bool {
         let next = self.owners.iter_mut().find(|owner| {
-            let open = matches!(owner.known, OwnerState::Nothing | OwnerState::Digest(_));
-            open && !owner.asked_object && self.read.owners.contains(&owner.id)
+            let open = matches!(owner.state, OwnerState::Pending | OwnerState::Digest(_));
+            open && !owner.is_object_requested && self.read.owners.contains(&owner.id)
         });
         let Some(owner) = next else { return false };
-        owner.asked_object = true;
-        self.todo.push_back(Effect::AskObject { to: owner.id });
+        owner.is_object_requested = true;
+        self.effects.push_back(Effect::AskObject { to: owner.id });
         true
     }
 
@@ -222,11 +226,12 @@ impl Read {
         let Some(at) = self.owners.iter().position(|owner| owner.id == from) else {
             return;
         };
-        let known = match input {
+
+        let state = match input {
             Input::Digest(context) => OwnerState::Digest(context),
             Input::Object(object) => {
                 let context = object.as_ref().map(|object| object.context.clone());
-                self.take(object);
+                self.merge_object(object);
                 OwnerState::Object(context)
             }
             // An ack of an earlier write-back does not cover the current merge.
@@ -236,29 +241,29 @@ impl Read {
                     .get(at)
                     .and_then(|owner| owner.written_back.clone()),
             ),
-            Input::Stale if self.answered => OwnerState::Gone,
+            Input::Stale if self.has_responded => OwnerState::Unavailable,
             Input::Stale => {
-                self.answered = true;
-                self.todo.clear();
-                return self.todo.push_back(Effect::Refresh);
+                self.has_responded = true;
+                self.effects.clear();
+                return self.effects.push_back(Effect::Refresh);
             }
             Input::Refused => {
-                if !self.answered {
-                    self.ask_digests(usize::MAX);
+                if !self.has_responded {
+                    self.request_digests(usize::MAX);
                 }
-                OwnerState::Gone
+                OwnerState::Unavailable
             }
         };
         if let Some(owner) = self.owners.get_mut(at) {
             // An owner still holds what it has reported, even if an older response arrives later.
-            if !known.says_less_than(&owner.known) {
-                owner.known = known;
+            if !state.reports_less_than(&owner.state) {
+                owner.state = state;
             }
         }
         self.decide(now_ms);
     }
 
-    fn take(&mut self, object: Option<Arc<Object>>) {
+    fn merge_object(&mut self, object: Option<Arc<Object>>) {
         let Some(object) = object else { return };
         let grown = match &self.merged {
             None => object,
@@ -270,67 +275,72 @@ impl Read {
     }
 
     /// The owners of the read that have answered.
-    fn answered_by(&self) -> impl Iterator<Item = &Owner> {
-        let said =
-            |owner: &&Owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_));
+    fn responders(&self) -> impl Iterator<Item = &Owner> {
+        let has_responded =
+            |owner: &&Owner| matches!(owner.state, OwnerState::Digest(_) | OwnerState::Object(_));
         self.owners
             .iter()
-            .filter(said)
+            .filter(has_responded)
             .filter(|owner| self.read.owners.contains(&owner.id))
     }
 
+    /// Responds to the client if possible, and otherwise sends the requests that are still needed.
     fn decide(&mut self, now_ms: u64) {
-        if self.answered {
+        if self.has_responded {
             return self.repair();
         }
+
         let need = self
             .read
             .need
             .saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
-        let answered = self.answered_by().count();
+        let answered = self.responders().count();
         match self
             .owners
             .iter()
             .find(|owner| Some(owner.id) == self.included)
-            .map(|owner| &owner.known)
+            .map(|owner| &owner.state)
         {
-            Some(OwnerState::Nothing) => return,
-            Some(OwnerState::Gone) => return self.answer(Answer::NotSettled, now_ms),
+            Some(OwnerState::Pending) => return,
+            Some(OwnerState::Unavailable) => return self.respond(Answer::NotSettled, now_ms),
             Some(_) if Mutant::AnnounceBeforeItIsSettled.is_on() => {
-                return self.answer(Answer::Found(self.merged.clone()), now_ms);
+                return self.respond(Answer::Found(self.merged.clone()), now_ms);
             }
             Some(_) | None => {}
         }
+
         if answered < need {
             let open = self
                 .owners
                 .iter()
-                .filter(|owner| owner.known == OwnerState::Nothing);
+                .filter(|owner| owner.state == OwnerState::Pending);
             let open = open
                 .filter(|owner| self.read.owners.contains(&owner.id))
                 .count();
             if answered + open < need {
-                self.answer(Answer::NoQuorum { answered, need }, now_ms);
+                self.respond(Answer::NoQuorum { answered, need }, now_ms);
             }
             return;
         }
+
         if self.is_missing_objects() {
-            return self.ask_digests(usize::MAX);
+            return self.request_digests(usize::MAX);
         }
         let holders = self.holders();
         if Mutant::NoWriteBack.is_on() || self.settle.iter().all(|rule| rule.is_met(&holders, 0)) {
-            self.answer(Answer::Found(self.merged.clone()), now_ms);
+            self.respond(Answer::Found(self.merged.clone()), now_ms);
             return self.repair();
         }
-        self.ask_digests(usize::MAX);
-        let silent: Vec<_> = self
+
+        self.request_digests(usize::MAX);
+        let unavailable: Vec<_> = self
             .owners
             .iter()
-            .filter(|owner| owner.known == OwnerState::Gone)
+            .filter(|owner| owner.state == OwnerState::Unavailable)
             .map(|owner| owner.id)
             .collect();
-        if !self.settle.iter().all(|rule| rule.can_be_met(&silent)) {
-            return self.answer(Answer::NotSettled, now_ms);
+        if !self.settle.iter().all(|rule| rule.can_be_met(&unavailable)) {
+            return self.respond(Answer::NotSettled, now_ms);
         }
         self.write_back(|_| true);
     }
@@ -348,13 +358,13 @@ impl Read {
             .iter_mut()
             .filter(|owner| self.read.owners.contains(&owner.id))
         {
-            if let OwnerState::Digest(Some(context)) = &owner.known
+            if let OwnerState::Digest(Some(context)) = &owner.state
                 && !merged.includes(context)
             {
                 missing = true;
-                if !owner.asked_object {
-                    owner.asked_object = true;
-                    self.todo.push_back(Effect::AskObject { to: owner.id });
+                if !owner.is_object_requested {
+                    owner.is_object_requested = true;
+                    self.effects.push_back(Effect::AskObject { to: owner.id });
                 }
             }
         }
@@ -366,15 +376,17 @@ impl Read {
         let Some(merged) = &self.merged else {
             return self.owners.iter().map(|owner| owner.id).collect();
         };
-        let holds = |owner: &&Owner| match &owner.known {
+
+        let holds = |owner: &&Owner| match &owner.state {
             OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => {
                 context.includes(&merged.context)
             }
             OwnerState::Digest(None)
             | OwnerState::Object(None)
-            | OwnerState::Nothing
-            | OwnerState::Gone => false,
+            | OwnerState::Pending
+            | OwnerState::Unavailable => false,
         };
+
         self.owners
             .iter()
             .filter(holds)
@@ -382,18 +394,19 @@ impl Read {
             .collect()
     }
 
-    fn write_back(&mut self, whom: impl Fn(&Owner) -> bool) {
+    /// Sends the merged object to each selected owner that lacks it and has not been sent it yet.
+    fn write_back(&mut self, is_target: impl Fn(&Owner) -> bool) {
         let holders = self.holders();
         let Some(merged) = &self.merged else { return };
         for owner in &mut self.owners {
             let sent = owner.written_back.as_ref() == Some(&merged.context);
             if !sent
-                && owner.known != OwnerState::Gone
+                && owner.state != OwnerState::Unavailable
                 && !holders.contains(&owner.id)
-                && whom(owner)
+                && is_target(owner)
             {
                 owner.written_back = Some(merged.context.clone());
-                self.todo.push_back(Effect::WriteBack {
+                self.effects.push_back(Effect::WriteBack {
                     to: owner.id,
                     object: Arc::clone(merged),
                     round: self.round,
@@ -405,68 +418,74 @@ impl Read {
     /// Updates the owners that have responded and are behind.
     fn repair(&mut self) {
         self.write_back(|owner| {
-            matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_))
+            matches!(owner.state, OwnerState::Digest(_) | OwnerState::Object(_))
         });
     }
 
-    fn answer(&mut self, answer: Answer, now_ms: u64) {
-        self.answered = true;
+    fn respond(&mut self, answer: Answer, now_ms: u64) {
+        self.has_responded = true;
         self.open_until_ms = now_ms + LINGER_MS;
-        self.todo.push_back(Effect::Answer(answer));
+        self.effects.push_back(Effect::Answer(answer));
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        self.todo.pop_front()
+        self.effects.pop_front()
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
         if self.is_done() {
             return None;
         }
-        Some(if self.answered {
-            self.open_until_ms
+        if self.has_responded {
+            Some(self.open_until_ms)
         } else {
-            self.deadline_ms.min(self.hedge_at_ms)
-        })
+            Some(self.deadline_ms.min(self.hedge_at_ms))
+        }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if !self.answered && now_ms >= self.hedge_at_ms {
+        if !self.has_responded && now_ms >= self.hedge_at_ms {
             let has_object = self
-                .answered_by()
-                .any(|owner| matches!(owner.known, OwnerState::Object(_)));
-            let more = now_ms < self.deadline_ms && !has_object && self.ask_object();
-            self.hedge_at_ms = if more { now_ms + HEDGE_MS } else { u64::MAX };
-            self.ask_digests(usize::MAX);
+                .responders()
+                .any(|owner| matches!(owner.state, OwnerState::Object(_)));
+            let has_hedged = now_ms < self.deadline_ms && !has_object && self.request_object();
+            self.hedge_at_ms = if has_hedged {
+                now_ms + HEDGE_MS
+            } else {
+                u64::MAX
+            };
+            self.request_digests(usize::MAX);
         }
-        if !self.answered && now_ms >= self.deadline_ms {
-            let answered = self.answered_by().count();
+
+        if !self.has_responded && now_ms >= self.deadline_ms {
+            let answered = self.responders().count();
             let need = self.read.need;
-            let why = if answered < need {
+            let failure = if answered < need {
                 Answer::NoQuorum { answered, need }
             } else {
                 Answer::NotSettled
             };
-            self.answer(why, now_ms);
+            self.respond(failure, now_ms);
         }
-        if self.answered && now_ms >= self.open_until_ms {
+
+        if self.has_responded && now_ms >= self.open_until_ms {
             for owner in self
                 .owners
                 .iter_mut()
-                .filter(|owner| owner.known == OwnerState::Nothing)
+                .filter(|owner| owner.state == OwnerState::Pending)
             {
-                owner.known = OwnerState::Gone;
+                owner.state = OwnerState::Unavailable;
             }
         }
     }
 
     pub fn is_done(&self) -> bool {
-        self.answered
-            && self.todo.is_empty()
+        self.has_responded
+            && self.effects.is_empty()
             && self
                 .owners
                 .iter()
-                .take(self.asked)
-                .all(|owner| owner.known != OwnerState::Nothing)
+                .take(self.owners_requested)
+                .all(|owner| owner.state != OwnerState::Pending)
     }
 }

@@ -31,8 +31,8 @@ mod tests;
 /// Once the write is answered, an owner that is silent for this long gets a hint and is not asked
 /// again. It is longer than a slow sync.
 const SILENT_MS: u64 = 1_000;
-/// The same before the answer. It outlasts an election: an owner that lacks the coordinator's view
-/// holds the merge until a leader sends that view.
+/// How long an owner may be silent before the client has its response. It outlasts an election: an
+/// owner that lacks the coordinator's view holds the merge until a leader sends that view.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
 /// The quorum read before an `lww` write that several owners may apply: one with an idempotency
@@ -108,46 +108,48 @@ pub enum Answer {
 
 enum OwnerState {
     /// The owner holds this write or a later one.
-    Here,
-    Lost(Stamp),
+    Holds,
+    /// The owner holds a version with this stamp, which wins over the write.
+    Superseded(Stamp),
     /// The owner holds something older and has not merged this write yet.
-    NotYet,
+    Behind,
 }
 
+/// The state of one quorum write, until every owner holds it or has a hint.
 #[derive(Debug)]
 pub struct Write {
     me: NodeId,
     rules: Vec<Quorum>,
     object: Arc<Object>,
     /// The write's stamp and dot in an `lww` bucket, where an owner may report another winner.
-    wins: Option<(Stamp, Dot)>,
+    lww_version: Option<(Stamp, Dot)>,
     /// How often the write was minted again. Responses from an earlier round are ignored.
     round: u32,
     /// The highest reported stamp that beats this write.
     above: Option<Stamp>,
     /// Owners that have merged this write but hold a higher one.
-    beaten_at: Vec<NodeId>,
+    superseded_at: Vec<NodeId>,
     held: Owners,
     /// Owners that have not responded yet. They count as silent from [`Write::silent_at_ms`].
-    asked: Owners,
+    pending: Owners,
     /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a
     /// hint.
     refused_as_stale: Vec<NodeId>,
     stale: bool,
-    answered: bool,
+    has_responded: bool,
     waiting_since_ms: u64,
     deadline_ms: u64,
-    todo: VecDeque<Effect>,
+    effects: VecDeque<Effect>,
 }
 
 impl Write {
     /// Starts a write that this owner has just minted and passed to its journal. In an `lww`
-    /// bucket, `wins` is the write's stamp and dot.
+    /// bucket, `lww_version` is the write's stamp and dot.
     pub fn new(
         me: NodeId,
         rules: Vec<Quorum>,
         object: Arc<Object>,
-        wins: Option<(Stamp, Dot)>,
+        lww_version: Option<(Stamp, Dot)>,
         now_ms: u64,
         deadline_ms: u64,
     ) -> Self {
@@ -155,19 +157,20 @@ impl Write {
             me,
             rules,
             object,
-            wins,
+            lww_version,
             round: 0,
             above: None,
-            beaten_at: Vec::new(),
+            superseded_at: Vec::new(),
             held: Owners::new(),
-            asked: Owners::new(),
+            pending: Owners::new(),
             refused_as_stale: Vec::new(),
             stale: false,
-            answered: false,
+            has_responded: false,
             waiting_since_ms: now_ms,
             deadline_ms,
-            todo: VecDeque::new(),
+            effects: VecDeque::new(),
         };
+
         write.send(now_ms);
         write
     }
@@ -178,12 +181,12 @@ impl Write {
         self.refused_as_stale.clear();
         let owners = owners_of(&self.rules);
         let held = &self.held;
-        self.asked = owners
+        self.pending = owners
             .into_iter()
             .filter(|owner| !held.contains(owner))
             .collect();
-        for to in self.asked.iter().filter(|to| **to != self.me) {
-            self.todo.push_back(Effect::Send {
+        for to in self.pending.iter().filter(|to| **to != self.me) {
+            self.effects.push_back(Effect::Send {
                 to: *to,
                 object: Arc::clone(&self.object),
                 round: self.round,
@@ -191,60 +194,61 @@ impl Write {
         }
     }
 
-    /// Takes an owner's response. This node responds when its own journal is durable.
+    /// Handles an owner's response. This node responds when its own journal is durable.
     pub fn handle(&mut self, from: NodeId, input: Input, _now_ms: u64) {
         match input {
             Input::Held { round, .. } if round != self.round => return,
             Input::Held { top, .. } => {
                 match self.owner_state(from, top) {
-                    OwnerState::Here if !self.held.contains(&from) => self.held.push(from),
-                    OwnerState::Here => {}
-                    OwnerState::Lost(stamp) => {
+                    OwnerState::Holds if !self.held.contains(&from) => self.held.push(from),
+                    OwnerState::Holds => {}
+                    OwnerState::Superseded(stamp) => {
                         self.above = self.above.max(Some(stamp));
-                        self.beaten_at.push(from);
+                        self.superseded_at.push(from);
                     }
                     // This responds to a send from before the write was minted again.
-                    OwnerState::NotYet => return,
+                    OwnerState::Behind => return,
                 }
-                self.asked.retain(|asked| *asked != from);
+                self.pending.retain(|pending| *pending != from);
             }
             Input::Stale => {
                 self.stale = true;
                 // After the answer nothing is sent again, so the owner gets a hint.
-                if self.answered {
-                    self.miss(from);
-                } else if self.asked.contains(&from) {
-                    self.asked.retain(|asked| *asked != from);
+                if self.has_responded {
+                    self.give_up_on(from);
+                } else if self.pending.contains(&from) {
+                    self.pending.retain(|pending| *pending != from);
                     self.refused_as_stale.push(from);
                 }
             }
-            Input::Refused => self.miss(from),
+            Input::Refused => self.give_up_on(from),
         }
         self.decide();
     }
 
     fn owner_state(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
-        let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else {
-            return OwnerState::Here;
+        let Some(((stamp, dot), (top, by))) = self.lww_version.zip(top) else {
+            return OwnerState::Holds;
         };
         // A write that this node minted later is later in every respect. Once this write has been
         // minted again above all earlier acked writes, any higher stamp may count as later too.
-        let mine_and_later = by.actor == dot.actor && by.counter > dot.counter;
-        let later = mine_and_later || self.round > 0 && (top, by) > (stamp, dot);
+        let is_later_local_write = by.actor == dot.actor && by.counter > dot.counter;
+        let later = is_later_local_write || self.round > 0 && (top, by) > (stamp, dot);
         if from == self.me || (top, by) == (stamp, dot) || later || Mutant::LwwAcksALoser.is_on() {
-            OwnerState::Here
+            OwnerState::Holds
         } else if (top, by) > (stamp, dot) {
-            OwnerState::Lost(top)
+            OwnerState::Superseded(top)
         } else {
-            OwnerState::NotYet
+            OwnerState::Behind
         }
     }
 
-    fn miss(&mut self, owner: NodeId) {
-        if self.asked.contains(&owner) {
-            self.asked.retain(|asked| *asked != owner);
+    /// Stops waiting for an owner. It gets a hint, unless it is this node.
+    fn give_up_on(&mut self, owner: NodeId) {
+        if self.pending.contains(&owner) {
+            self.pending.retain(|pending| *pending != owner);
             if owner != self.me {
-                self.todo.push_back(Effect::Hint { to: owner });
+                self.effects.push_back(Effect::Hint { to: owner });
                 if Mutant::CountAHint.is_on() {
                     self.held.push(owner);
                 }
@@ -253,50 +257,58 @@ impl Write {
     }
 
     fn decide(&mut self) {
-        if self.answered {
+        if self.has_responded {
             return;
         }
+
         let less = usize::from(Mutant::AckAtWMinusOne.is_on());
         if self.rules.iter().all(|rule| rule.is_met(&self.held, less)) {
-            return self.answer(Answer::Ok {
+            return self.respond(Answer::Ok {
                 acked_by: self.held.to_vec(),
             });
         }
-        let told: Owners = self.held.iter().chain(&self.beaten_at).copied().collect();
+
+        let responders: Owners = self
+            .held
+            .iter()
+            .chain(&self.superseded_at)
+            .copied()
+            .collect();
         if let Some(above) = self.above
-            && self.rules.iter().all(|rule| rule.is_met(&told, 0))
+            && self.rules.iter().all(|rule| rule.is_met(&responders, 0))
         {
             self.above = None;
-            return self.todo.push_back(Effect::Remint { above });
+            return self.effects.push_back(Effect::Remint { above });
         }
+
         if std::mem::take(&mut self.stale) {
-            return self.todo.push_back(Effect::Refresh);
+            return self.effects.push_back(Effect::Refresh);
         }
         // The write waits only for an answer, or for the newer rules under which an owner that is
         // ahead will take it.
-        if self.asked.is_empty() && self.refused_as_stale.is_empty() {
-            self.answer(Answer::Unknown {
+        if self.pending.is_empty() && self.refused_as_stale.is_empty() {
+            self.respond(Answer::Unknown {
                 acked_by: self.held.to_vec(),
             });
         }
     }
 
-    fn answer(&mut self, answer: Answer) {
-        self.answered = true;
+    fn respond(&mut self, answer: Answer) {
+        self.has_responded = true;
         // These owners will not be asked again in the next epoch.
         for to in std::mem::take(&mut self.refused_as_stale) {
-            self.todo.push_back(Effect::Hint { to });
+            self.effects.push_back(Effect::Hint { to });
         }
-        self.todo.push_back(Effect::Answer(answer));
+        self.effects.push_back(Effect::Answer(answer));
     }
 
     /// Sends the write after it was minted again. Earlier acks stop counting.
-    pub fn resend(&mut self, object: Arc<Object>, wins: (Stamp, Dot), now_ms: u64) {
+    pub fn resend(&mut self, object: Arc<Object>, lww_version: (Stamp, Dot), now_ms: u64) {
         self.object = object;
-        self.wins = Some(wins);
+        self.lww_version = Some(lww_version);
         self.round += 1;
         self.above = None;
-        self.beaten_at.clear();
+        self.superseded_at.clear();
         self.held.clear();
         self.send(now_ms);
     }
@@ -307,7 +319,7 @@ impl Write {
     /// `object` must be the current local object, because one from an earlier epoch may contain
     /// what was purged since (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
-        if self.answered {
+        if self.has_responded {
             return;
         }
         self.object = object;
@@ -315,13 +327,13 @@ impl Write {
         self.stale = false;
         let me = self.me;
         self.held.retain(|owner| *owner == me);
-        self.beaten_at.clear();
+        self.superseded_at.clear();
         self.send(now_ms);
         self.decide();
     }
 
-    /// This node's copy counts only when its journal answers again: the write has got a new log
-    /// entry.
+    /// Stops counting this node's copy until its journal responds again, because the write has a
+    /// new log entry.
     pub fn await_own_journal(&mut self) {
         let me = self.me;
         self.held.retain(|owner| *owner != me);
@@ -337,45 +349,46 @@ impl Write {
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        self.todo.pop_front()
+        self.effects.pop_front()
     }
 
-    /// `None` once the write is done.
+    /// The next time at which to call [`Self::handle_timeout`], or `None` once the write is done.
     pub fn poll_timeout(&self) -> Option<u64> {
-        (!self.is_done()).then(|| {
-            if self.answered {
-                self.silent_at_ms()
-            } else {
-                self.silent_at_ms().min(self.deadline_ms)
-            }
-        })
+        if self.is_done() {
+            None
+        } else if self.has_responded {
+            Some(self.silent_at_ms())
+        } else {
+            Some(self.silent_at_ms().min(self.deadline_ms))
+        }
     }
 
     fn silent_at_ms(&self) -> u64 {
-        self.waiting_since_ms
-            + if self.answered {
-                SILENT_MS
-            } else {
-                QUORUM_WAIT_MS
-            }
+        let timeout_ms = if self.has_responded {
+            SILENT_MS
+        } else {
+            QUORUM_WAIT_MS
+        };
+        self.waiting_since_ms + timeout_ms
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if now_ms >= self.silent_at_ms() {
-            for owner in self.asked.clone() {
+            for owner in self.pending.clone() {
                 // The local journal never counts as silent before the answer.
-                if owner != self.me || self.answered {
-                    self.miss(owner);
-                    self.asked.retain(|asked| *asked != owner);
+                if owner != self.me || self.has_responded {
+                    self.give_up_on(owner);
+                    self.pending.retain(|pending| *pending != owner);
                 }
             }
             self.waiting_since_ms = now_ms;
         }
-        if !self.answered && now_ms >= self.deadline_ms {
-            for owner in self.asked.clone() {
-                self.miss(owner);
+
+        if !self.has_responded && now_ms >= self.deadline_ms {
+            for owner in self.pending.clone() {
+                self.give_up_on(owner);
             }
-            self.answer(Answer::Unknown {
+            self.respond(Answer::Unknown {
                 acked_by: self.held.to_vec(),
             });
         }
@@ -384,6 +397,6 @@ impl Write {
 
     /// Whether the write is answered and every owner holds it or has a hint.
     pub fn is_done(&self) -> bool {
-        self.answered && self.asked.is_empty() && self.todo.is_empty()
+        self.has_responded && self.pending.is_empty() && self.effects.is_empty()
     }
 }

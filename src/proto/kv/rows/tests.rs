@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Depth, Disorder, Entry, Merging, Partitions, Row, Step, TooFew, Way, plan};
+use super::{Depth, Entry, Partitions, Row, RowMerger, Step, TooFew, UnexpectedRows, Way, plan};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::key::{IndexKey, Key};
@@ -65,7 +65,7 @@ fn both() -> BTreeMap<NodeId, Partitions> {
 }
 
 /// Everything that a merging says, live, while nobody has to be asked.
-fn said(merging: &mut Merging) -> (Vec<(String, u64)>, Step) {
+fn said(merging: &mut RowMerger) -> (Vec<(String, u64)>, Step) {
     let mut keys = Vec::new();
     loop {
         match merging.step() {
@@ -75,7 +75,7 @@ fn said(merging: &mut Merging) -> (Vec<(String, u64)>, Step) {
                     .map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
                 keys.extend(live);
             }
-            end @ (Step::Wanting | Step::End) => return (keys, end),
+            end @ (Step::NeedsRows | Step::End) => return (keys, end),
         }
     }
 }
@@ -87,7 +87,7 @@ fn merged(
     a: &[(&str, Object)],
     b: &[(&str, Object)],
 ) -> Vec<(String, u64)> {
-    let mut merging = Merging::new(both(), way, kind, after.as_bytes());
+    let mut merging = RowMerger::new(both(), way, kind, after.as_bytes());
     for (node, rows) in [(A, a), (B, b)] {
         let rows = rows
             .iter()
@@ -170,9 +170,9 @@ fn values_that_nobody_replaced_count_together_and_expired_ones_not_at_all() {
 
 #[test]
 fn a_key_waits_until_everybody_is_past_it() {
-    let mut merging = Merging::new(both(), Way::Forward, Kind::Lww, b"");
+    let mut merging = RowMerger::new(both(), Way::Forward, Kind::Lww, b"");
     let of = |key, counter, bytes| row(key, after_write(counter, bytes), Kind::Lww);
-    assert_eq!(merging.step(), Step::Wanting);
+    assert_eq!(merging.step(), Step::NeedsRows);
     assert_eq!(
         merging
             .wanted()
@@ -186,7 +186,7 @@ fn a_key_waits_until_everybody_is_past_it() {
     merging.take(B, vec![of("a", 4, 0)], true).unwrap();
     assert_eq!(
         said(&mut merging),
-        (Vec::new(), Step::Wanting),
+        (Vec::new(), Step::NeedsRows),
         "B may know that `b` was deleted"
     );
     let wanted: Vec<_> = merging
@@ -195,7 +195,7 @@ fn a_key_waits_until_everybody_is_past_it() {
         .collect();
     assert_eq!(wanted, [(B, b"a".to_vec())]);
     merging.take(B, vec![of("b", 5, 0)], true).unwrap();
-    assert_eq!(said(&mut merging), (Vec::new(), Step::Wanting));
+    assert_eq!(said(&mut merging), (Vec::new(), Step::NeedsRows));
     merging.take(B, Vec::new(), false).unwrap();
     assert_eq!(said(&mut merging), (named(&[("c", 3)]), Step::End));
 }
@@ -204,8 +204,8 @@ fn a_key_waits_until_everybody_is_past_it() {
 fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
     let of = |key| row(key, after_write(1, 1), Kind::Lww);
     let refused = |way, rows: Vec<Entry>, more| {
-        let mut merging = Merging::new(both(), way, Kind::Lww, b"b");
-        let refused = merging.take(A, rows, more) == Err(Disorder);
+        let mut merging = RowMerger::new(both(), way, Kind::Lww, b"b");
+        let refused = merging.take(A, rows, more) == Err(UnexpectedRows);
         assert_eq!(
             merging.wanted().count(),
             if refused { 2 } else { 1 },
@@ -234,11 +234,11 @@ fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
             .iter()
             .filter(|one| *one != place("c").partition()),
     );
-    let mut merging = Merging::new(BTreeMap::from([(A, other)]), Way::Forward, Kind::Lww, b"");
-    assert_eq!(merging.take(A, vec![of("c")], false), Err(Disorder));
+    let mut merging = RowMerger::new(BTreeMap::from([(A, other)]), Way::Forward, Kind::Lww, b"");
+    assert_eq!(merging.take(A, vec![of("c")], false), Err(UnexpectedRows));
     assert_eq!(
         merging.take(B, Vec::new(), false),
-        Err(Disorder),
+        Err(UnexpectedRows),
         "nobody asked it"
     );
 }
@@ -355,7 +355,7 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
         dot: dot(counter),
     };
     let is_doubtful = |of_a: Option<(u64, u64)>, of_b| {
-        let mut merging = Merging::new(both(), Way::Forward, Kind::Strong, b"");
+        let mut merging = RowMerger::new(both(), Way::Forward, Kind::Strong, b"");
         for (owner, ballots) in [(A, of_a), (B, of_b)] {
             let cell = ballots.map(|(promised, accepted)| Cell {
                 promised: ballot(promised),

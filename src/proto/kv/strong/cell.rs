@@ -15,7 +15,7 @@ use crate::kv::object::{Content, Object, SeenOp, Sibling, Stamp};
 use crate::mutant::Mutant;
 use ringfort_base::id::{Incarnation, NodeId};
 
-/// No two proposals have the same one, because no dot is used twice.
+/// The rank of a proposal. No two proposals have the same ballot, because no dot is used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     pub stamp: Stamp,
@@ -54,7 +54,7 @@ impl Ballot {
 /// What the owners agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
-    /// It keeps the dot and stamp of its write, however often it is accepted again.
+    /// The value keeps the dot and stamp of its write, however often it is accepted again.
     pub value: Option<Sibling>,
     /// The last proposal of each recent proposer, and the operations that clients named. The oldest
     /// comes first.
@@ -198,10 +198,14 @@ pub fn promise(
     purged: Option<Stamp>,
 ) -> Result<Object, Stamp> {
     let mut cell = Cell::of(held);
-    let binding = purged.filter(|_| !Mutant::PurgeForgetsPromise.is_on());
+    let binding = match purged {
+        Some(stamp) if !Mutant::PurgeForgetsPromise.is_on() => Some(stamp),
+        Some(_) | None => None,
+    };
     if ballot < cell.promised || Some(ballot.stamp) <= binding {
         return Err(cell.promised.stamp.max(purged.unwrap_or(Stamp(0))));
     }
+
     if cell.accepted == Ballot::ZERO {
         cell.state.forgotten = cell.state.forgotten.max(purged.unwrap_or(Stamp(0)));
     }

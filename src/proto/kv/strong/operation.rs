@@ -27,7 +27,7 @@ const PROPOSERS_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Read,
-    /// `name` comes from an `Idempotency-Key`.
+    /// A put, patch or deletion. `name` comes from an `Idempotency-Key`.
     Write {
         action: Action,
         condition: Condition,
@@ -46,11 +46,11 @@ pub enum Outcome {
         dot: Dot,
         stamp: Stamp,
     },
-    /// With the current version.
+    /// The write was refused. The dot is that of the current version.
     Refused(Refusal, Option<Dot>),
-    /// After a trim. It is empty unless the trim only reads.
+    /// The result of a trim. It is empty unless the trim only reads the outbox.
     Outbox(Vec<Sibling>),
-    /// The write has had no effect.
+    /// The outbox is full, and the write has had no effect.
     OutboxFull,
     /// `dot` orders the steps of one proposal, and `at_ms` is the time of the group.
     Stepped {
@@ -72,7 +72,7 @@ pub struct Request {
 
 /// The clock by which a state remembers proposals and idempotency keys, and for how long.
 #[derive(Debug, Clone, Copy)]
-pub struct Keeping {
+pub struct OpRetention {
     pub memory: Memory,
     pub proposal_ms: u64,
     pub name_ms: u64,
@@ -80,7 +80,7 @@ pub struct Keeping {
 
 /// What the proposer knows of the cluster.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Surroundings {
+pub struct ProposalContext {
     /// The bucket's newest sink, in the view that gave the proposal its epoch.
     pub sink: Option<SinkId>,
     /// The cluster's time. Only a queue needs it.
@@ -88,7 +88,7 @@ pub struct Surroundings {
 }
 
 /// What a state shows about a request's earlier tries.
-pub(super) enum Past {
+pub(super) enum EarlierTries {
     NoEffect,
     TookEffect(Outcome),
     Unknown,
@@ -121,7 +121,7 @@ impl Request {
 }
 
 impl Operation {
-    pub(super) fn undoes_a_take(&self) -> bool {
+    pub(super) fn is_undo_take(&self) -> bool {
         matches!(self, Self::Queue(step) if matches!(**step, Step::UndoTake { .. }))
     }
 }
@@ -151,10 +151,11 @@ fn is_proposal(seen: &SeenOp) -> bool {
 impl State {
     /// A proposer has one proposal per key in flight, so its last effective proposal decides the
     /// outcome of all its others.
-    pub(super) fn past_of(&self, request: &Request) -> Past {
+    pub(super) fn earlier_tries_of(&self, request: &Request) -> EarlierTries {
         if Mutant::RetryBlindly.is_on() {
-            return Past::NoEffect;
+            return EarlierTries::NoEffect;
         }
+
         let last_of = |ballot: &Ballot| {
             self.ops
                 .iter()
@@ -169,9 +170,9 @@ impl State {
             None => self.forgotten >= ballot.stamp,
         };
         match took_effect {
-            Some((_, outcome)) => Past::TookEffect(outcome.clone()),
-            None if request.tried.iter().any(is_hidden) => Past::Unknown,
-            None => Past::NoEffect,
+            Some((_, outcome)) => EarlierTries::TookEffect(outcome.clone()),
+            None if request.tried.iter().any(is_hidden) => EarlierTries::Unknown,
+            None => EarlierTries::NoEffect,
         }
     }
 
@@ -194,34 +195,34 @@ impl State {
         &mut self,
         operation: &Operation,
         version: Ballot,
-        keeping: Keeping,
-        around: Surroundings,
+        retention: OpRetention,
+        context: ProposalContext,
     ) -> (Outcome, bool) {
-        if around.sink.is_none() {
+        if context.sink.is_none() {
             self.outbox.0.clear();
         }
+
         match operation {
             Operation::Read => (Outcome::Found(self.value.clone()), false),
             // A trim may be repeated, so the state need not remember it.
             Operation::Trim(trim) => {
-                self.outbox.trim(trim, around.sink);
-                (
-                    Outcome::Outbox(if trim.logged.is_empty() {
-                        self.outbox.0.clone()
-                    } else {
-                        Vec::new()
-                    }),
-                    false,
-                )
+                self.outbox.trim(trim, context.sink);
+                let versions = if trim.logged.is_empty() {
+                    self.outbox.0.clone()
+                } else {
+                    Vec::new()
+                };
+                (Outcome::Outbox(versions), false)
             }
-            Operation::Queue(step) => self.step(step, version, keeping, around.time),
+            Operation::Queue(step) => self.step(step, version, retention, context.time),
             Operation::Write {
                 action,
                 condition,
                 name,
             } => {
-                let (outcome, is_changed) = self.write(action, condition, *name, version, keeping);
-                if is_changed && around.sink.is_some() {
+                let (outcome, is_changed) =
+                    self.write(action, condition, *name, version, retention);
+                if is_changed && context.sink.is_some() {
                     self.outbox.0.push(
                         self.value
                             .clone()
@@ -233,10 +234,10 @@ impl State {
         }
     }
 
-    fn named(&self, name: Option<OpId>, keeping: Keeping) -> Option<&SeenOp> {
-        self.ops
-            .iter()
-            .find(|seen| !is_proposal(seen) && Some(seen.id) == name && keeping.memory.holds(seen))
+    fn find_keyed_op(&self, name: Option<OpId>, retention: OpRetention) -> Option<&SeenOp> {
+        self.ops.iter().find(|seen| {
+            !is_proposal(seen) && Some(seen.id) == name && retention.memory.holds(seen)
+        })
     }
 
     fn remember(
@@ -244,9 +245,9 @@ impl State {
         name: Option<OpId>,
         digest: u64,
         Ballot { stamp, dot }: Ballot,
-        keeping: Keeping,
+        retention: OpRetention,
     ) {
-        let until_ms = keeping.memory.now_ms.saturating_add(keeping.name_ms);
+        let until_ms = retention.memory.now_ms.saturating_add(retention.name_ms);
         self.ops.extend(name.map(|id| SeenOp {
             id,
             dot,
@@ -269,7 +270,7 @@ impl State {
         &mut self,
         step: &Step,
         version: Ballot,
-        keeping: Keeping,
+        retention: OpRetention,
         time: ClusterTime,
     ) -> (Outcome, bool) {
         let outcome = |reply, at_ms| Outcome::Stepped {
@@ -277,11 +278,13 @@ impl State {
             dot: version.dot,
             at_ms,
         };
+
         let stored = self.value.as_ref().and_then(|value| value.live(0));
         let Some(mut row) = stored.map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
         else {
             return (outcome(Reply::Unreadable, time.now_ms), false);
         };
+
         let has_undone = row.undo_take(step);
         let has_advanced = row.advance_to(time);
         let (name, digest) = step.new_job().map_or((None, 0), |new| {
@@ -297,31 +300,31 @@ impl State {
                     || Tag::from_version(seen.stamp, seen.dot) != *by
             });
         }
-        if let Step::Order(JobCommand::Cancel, which) = step {
+
+        if let Step::Order(JobCommand::Cancel, targets) = step {
             // A cancel and a new put under the same name is how a reminder is moved.
             let is_cancelled = |id| {
-                [TargetJobs::All, TargetJobs::One(id)].contains(which)
+                [TargetJobs::All, TargetJobs::One(id)].contains(targets)
                     && row.jobs.iter().any(|job| job.id == id)
             };
             self.ops.retain(|seen| {
                 is_proposal(seen) || !is_cancelled(Tag::from_version(seen.stamp, seen.dot))
             });
         }
-        // The row knows a name while its job is there, and the state also for a while after it is
-        // done.
-        let reply = match self.named(name, keeping) {
+
+        // The row remembers an idempotency key while it holds the job. The state also remembers the
+        // key for a while after the job is done.
+        let reply = match self.find_keyed_op(name, retention) {
             Some(seen) if seen.digest == digest => {
                 Reply::Duplicate(Tag::from_version(seen.stamp, seen.dot))
             }
             Some(_) => Reply::NameReused,
             None => row.apply(step, Tag::from_version(version.stamp, version.dot)),
         };
-        self.remember(
-            name.filter(|_| reply.is_a_change()),
-            digest,
-            version,
-            keeping,
-        );
+        if reply.is_a_change() {
+            self.remember(name, digest, version, retention);
+        }
+
         let is_changed = has_undone || has_advanced || reply.is_a_change();
         if is_changed {
             self.set(
@@ -339,24 +342,22 @@ impl State {
         condition: &Condition,
         name: Option<OpId>,
         version: Ballot,
-        keeping: Keeping,
+        retention: OpRetention,
     ) -> (Outcome, bool) {
         let present = self.value.as_ref().map(|value| value.dot);
         let digest = name.map_or(0, |_| digest_of(action));
-        if let Some(seen) = self.named(name, keeping) {
-            let repeat = Outcome::Written {
-                dot: seen.dot,
-                stamp: seen.stamp,
+        if let Some(seen) = self.find_keyed_op(name, retention) {
+            let outcome = if seen.digest == digest {
+                Outcome::Written {
+                    dot: seen.dot,
+                    stamp: seen.stamp,
+                }
+            } else {
+                Outcome::Refused(Refusal::OpReused, present)
             };
-            return (
-                if seen.digest == digest {
-                    repeat
-                } else {
-                    Outcome::Refused(Refusal::OpReused, present)
-                },
-                false,
-            );
+            return (outcome, false);
         }
+
         let holds = match condition {
             Condition::None => true,
             Condition::Absent => present.is_none(),
@@ -371,11 +372,12 @@ impl State {
             }
             Condition::Matches(etags) => present
                 .map(etag)
-                .is_some_and(|own| etags.iter().any(|it| it == "*" || *it == own)),
+                .is_some_and(|own| etags.iter().any(|tag| tag == "*" || *tag == own)),
         };
         if !holds {
             return (Outcome::Refused(Refusal::ConditionFailed, present), false);
         }
+
         if self.outbox.is_full() {
             return (Outcome::OutboxFull, false);
         }
@@ -397,8 +399,9 @@ impl State {
                 }
             }
         };
+
         self.set(value, version);
-        self.remember(name, digest, version, keeping);
+        self.remember(name, digest, version, retention);
         (
             Outcome::Written {
                 dot: version.dot,
@@ -410,10 +413,13 @@ impl State {
 
     /// Records that this proposal has changed the state, and forgets entries beyond the limits on
     /// age and count.
-    pub(super) fn note(&mut self, Ballot { stamp, dot }: Ballot, keeping: Keeping) {
+    pub(super) fn note(&mut self, Ballot { stamp, dot }: Ballot, retention: OpRetention) {
         self.ops
             .retain(|seen| !is_proposal(seen) || seen.dot.actor != dot.actor);
-        let until_ms = keeping.memory.now_ms.saturating_add(keeping.proposal_ms);
+        let until_ms = retention
+            .memory
+            .now_ms
+            .saturating_add(retention.proposal_ms);
         self.ops.push(SeenOp {
             id: OpId(0),
             dot,
@@ -422,6 +428,7 @@ impl State {
             until_ms,
             answer: None,
         });
+
         let mut proposals = self.ops.iter().filter(|seen| is_proposal(seen)).count();
         let mut names = self.ops.len() - proposals;
         self.ops.retain(|seen| {
@@ -431,11 +438,11 @@ impl State {
                 (&mut names, NAMED_MAX)
             };
             *left -= 1;
-            let stays = *left < max && keeping.memory.holds(seen);
-            if !stays && is_proposal(seen) {
+            let is_kept = *left < max && retention.memory.holds(seen);
+            if !is_kept && is_proposal(seen) {
                 self.forgotten = self.forgotten.max(seen.stamp);
             }
-            stays
+            is_kept
         });
     }
 }

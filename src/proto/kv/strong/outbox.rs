@@ -18,7 +18,7 @@ use ringfort_base::limits::VALUE_BYTES_MAX;
 
 pub const VERSIONS_MAX: usize = 256;
 /// A stored version expired at this time, so no read, list or index takes it for a value.
-const STORED: Option<u64> = Some(0);
+const STORED_EXPIRY_MS: Option<u64> = Some(0);
 
 /// The oldest version comes first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Trim {
 }
 
 pub(super) fn is_stored(sibling: &Sibling) -> bool {
-    sibling.expires_ms == STORED
+    sibling.expires_ms == STORED_EXPIRY_MS
 }
 
 /// Whether an object of any kind is a cell that must stay for its outbox.
@@ -42,7 +42,7 @@ pub fn keeps(object: &Object) -> bool {
 }
 
 impl Outbox {
-    /// From the siblings after a cell's ballots.
+    /// Reads the outbox from the siblings that follow a cell's ballots.
     pub(super) fn of(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
         let version = |stored: &Sibling| Sibling {
             expires_ms: None,
@@ -54,13 +54,14 @@ impl Outbox {
         Self(
             siblings
                 .iter()
-                .filter(|it| is_stored(it))
+                .filter(|sibling| is_stored(sibling))
                 .map(version)
                 .collect(),
         )
     }
 
-    /// The body of the cell's `value` is not stored twice.
+    /// Converts the versions to their stored form. The body of the cell's `value` is not stored
+    /// twice.
     pub(super) fn into_stored(self, value: Option<Dot>) -> impl Iterator<Item = Sibling> {
         self.0.into_iter().map(move |version| {
             let content = if Some(version.dot) == value {
@@ -69,14 +70,15 @@ impl Outbox {
                 version.content
             };
             Sibling {
-                expires_ms: STORED,
+                expires_ms: STORED_EXPIRY_MS,
                 content,
                 ..version
             }
         })
     }
 
-    /// With one more version of any size, the cell must still fit into a record of the journal.
+    /// Whether the outbox has no room. With one more version of any size, the cell must still fit
+    /// into a record of the journal.
     pub(super) fn is_full(&self) -> bool {
         let bytes: usize = self
             .0
@@ -87,8 +89,8 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
     }
 
-    /// `sink` is the newest that the proposal knows. A node that did not know it yet has logged in
-    /// vain.
+    /// Removes the logged versions. `sink` is the newest sink that the proposal knows. A trim for
+    /// an older sink is ignored, because the newest may lack those versions.
     pub(super) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
         if trim.sink >= sink {
             self.0.retain(|version| {

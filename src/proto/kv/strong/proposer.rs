@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rules;
 use super::cell::{Ballot, Cell, State};
-use super::operation::{Keeping, Operation, Outcome, Past, Request, Surroundings};
+use super::operation::{EarlierTries, OpRetention, Operation, Outcome, ProposalContext, Request};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
@@ -36,8 +36,8 @@ pub struct Start {
     pub wall_ms: u64,
     /// The highest stamp that this node has promised or purged, which saves a rejection.
     pub above: Option<Stamp>,
-    pub keeping: Keeping,
-    pub around: Surroundings,
+    pub keeping: OpRetention,
+    pub around: ProposalContext,
     /// The result of [`Promise::redeem`](super::promise::Promise::redeem), which replaces the first
     /// round.
     pub chosen: Option<Cell>,
@@ -49,11 +49,11 @@ pub enum Input {
     /// The owner's durable cell, including the promise.
     Promised(Arc<Object>),
     Accepted,
-    /// It has promised this stamp to another proposer.
+    /// The owner has promised this stamp to another proposer.
     Rejected(Stamp),
-    /// It cannot be reached or cannot store.
+    /// The owner cannot be reached or cannot store.
     Failed,
-    /// It knows a newer epoch or floor. The driver catches up before the next proposal.
+    /// The owner knows a newer epoch or floor. The driver catches up before the next proposal.
     Outdated,
 }
 
@@ -61,7 +61,7 @@ pub enum Input {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     Done(Outcome),
-    /// It has had no effect, and will have none.
+    /// The request has had no effect, and will have none.
     Failed,
     Unknown,
 }
@@ -94,13 +94,13 @@ pub enum Effect<T> {
 }
 
 #[derive(Debug)]
-struct Waiting<T> {
+struct QueuedRequest<T> {
     ticket: T,
     request: Request,
     deadline_ms: u64,
     /// The request is never handed over.
     stays: bool,
-    /// How it ends if the present proposal is accepted.
+    /// The result of the request if the current proposal is accepted.
     proposed: Option<End>,
 }
 
@@ -120,12 +120,12 @@ struct Proposal {
 
 #[derive(Debug)]
 pub struct Proposer<T> {
-    queue: VecDeque<Waiting<T>>,
+    queue: VecDeque<QueuedRequest<T>>,
     proposal: Option<Proposal>,
     /// When the present round or pause ends. None while it is idle or waits for a start.
     until_ms: Option<u64>,
     is_starting: bool,
-    /// The highest stamp that it has used or met.
+    /// The highest stamp that this proposer has used or seen.
     highest: Stamp,
     /// Consecutive failed proposals.
     failures: u32,
@@ -150,14 +150,14 @@ impl<T> Default for Proposer<T> {
 
 impl<T> Proposer<T> {
     pub fn push(&mut self, ticket: T, request: Request, deadline_ms: u64, stays: bool) {
-        self.queue.push_back(Waiting {
+        self.queue.push_back(QueuedRequest {
             ticket,
             request,
             deadline_ms,
             stays,
             proposed: None,
         });
-        self.go_on();
+        self.start_if_idle();
     }
 
     pub fn waiting(&self) -> usize {
@@ -170,10 +170,10 @@ impl<T> Proposer<T> {
     pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &End)> {
         self.queue
             .iter()
-            .filter_map(|it| Some((&it.request.operation, it.proposed.as_ref()?)))
+            .filter_map(|waiting| Some((&waiting.request.operation, waiting.proposed.as_ref()?)))
     }
 
-    fn go_on(&mut self) {
+    fn start_if_idle(&mut self) {
         if !self.queue.is_empty() && self.until_ms.is_none() && !self.is_starting {
             self.is_starting = true;
             self.effects.push_back(Effect::Start);
@@ -188,7 +188,11 @@ impl<T> Proposer<T> {
             .queue
             .iter()
             .all(|waiting| waiting.request.is_untried());
-        let chosen = start.chosen.take().filter(|_| all_are_untried);
+        let mut chosen = start.chosen.take();
+        if !all_are_untried {
+            chosen = None;
+        }
+
         if let Some(Cell {
             accepted, state, ..
         }) = &chosen
@@ -246,7 +250,7 @@ impl<T> Proposer<T> {
         self.until_ms = Some(now_ms + (FIRST_TIMEOUT_MS << self.failures.min(3)));
     }
 
-    /// Takes an owner's answer to a message of this ballot.
+    /// Handles an owner's response to a message of this ballot.
     pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: Input, now_ms: u64) {
         let Some(proposal) = self
             .proposal
@@ -271,10 +275,11 @@ impl<T> Proposer<T> {
                 proposal.agreed.push(from)
             }
             (Input::Promised(_), None) | (Input::Accepted, Some(_)) => return,
-            (Input::Rejected(stamp), _) => return self.meet_rival(stamp, now_ms),
-            (Input::Outdated, _) => return self.give_up(1, now_ms),
+            (Input::Rejected(stamp), _) => return self.handle_rejection(stamp, now_ms),
+            (Input::Outdated, _) => return self.abort_proposal(1, now_ms),
             (Input::Failed, _) => proposal.failed.push(from),
         }
+
         let rules = &proposal.start.rules;
         let is_first = proposal.best.is_some();
         let is_enough = |owners: &[NodeId]| {
@@ -293,7 +298,7 @@ impl<T> Proposer<T> {
                 self.effects.push_back(Effect::Chosen(ballot));
                 self.finish();
             }
-            (false, false) => self.give_up(PAUSE_MS, now_ms),
+            (false, false) => self.abort_proposal(PAUSE_MS, now_ms),
             (false, true) => {}
         }
     }
@@ -314,6 +319,7 @@ impl<T> Proposer<T> {
         else {
             return;
         };
+
         let Some(Cell { mut state, .. }) = best.take() else {
             return;
         };
@@ -326,6 +332,7 @@ impl<T> Proposer<T> {
                 dot: start.dot,
             })
         };
+
         let has_retries = self
             .queue
             .iter()
@@ -372,62 +379,65 @@ impl<T> Proposer<T> {
         self.begin_round(now_ms);
     }
 
-    fn take_out(
+    fn remove_requests(
         &mut self,
-        leaves: impl Fn(&Waiting<T>) -> bool,
-        effect: impl Fn(Waiting<T>) -> Effect<T>,
+        should_remove: impl Fn(&QueuedRequest<T>) -> bool,
+        effect: impl Fn(QueuedRequest<T>) -> Effect<T>,
     ) {
-        if self.queue.iter().any(&leaves) {
-            let (gone, left): (VecDeque<_>, _) = std::mem::take(&mut self.queue)
+        if self.queue.iter().any(&should_remove) {
+            let (removed, remaining): (VecDeque<_>, _) = std::mem::take(&mut self.queue)
                 .into_iter()
-                .partition(leaves);
-            self.queue = left;
-            self.effects.extend(gone.into_iter().map(effect));
+                .partition(should_remove);
+            self.queue = remaining;
+            self.effects.extend(removed.into_iter().map(effect));
         }
     }
 
     fn finish(&mut self) {
-        self.take_out(
-            |it| it.proposed.is_some(),
-            |it| Effect::End(it.ticket, it.proposed.unwrap_or(End::Unknown)),
+        self.remove_requests(
+            |waiting| waiting.proposed.is_some(),
+            |waiting| Effect::End(waiting.ticket, waiting.proposed.unwrap_or(End::Unknown)),
         );
-        (self.proposal, self.until_ms, self.failures) = (None, None, 0);
-        self.go_on();
+        self.proposal = None;
+        self.until_ms = None;
+        self.failures = 0;
+        self.start_if_idle();
     }
 
-    fn meet_rival(&mut self, stamp: Stamp, now_ms: u64) {
+    fn handle_rejection(&mut self, stamp: Stamp, now_ms: u64) {
         self.highest = self.highest.max(stamp);
         let took_ms = self
             .proposal
             .as_ref()
             .map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
-        // The rival needs about as long as this proposal took. At first it may be only an old
-        // promise.
-        self.give_up(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
-        self.take_out(
-            |it| !it.stays,
-            |it| Effect::HandOver {
-                ticket: it.ticket,
-                request: it.request,
-                deadline_ms: it.deadline_ms,
+        // The competing proposer needs about as long as this proposal took. The first rejection
+        // gets no pause, because it may stem from an old promise.
+        self.abort_proposal(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
+        self.remove_requests(
+            |waiting| !waiting.stays,
+            |waiting| Effect::HandOver {
+                ticket: waiting.ticket,
+                request: waiting.request,
+                deadline_ms: waiting.deadline_ms,
             },
         );
     }
 
     /// Ends the proposal. The next one follows after a random pause, which grows with the failures.
-    fn give_up(&mut self, pause_ms: u64, now_ms: u64) {
+    fn abort_proposal(&mut self, pause_ms: u64, now_ms: u64) {
         let Some(Proposal { ballot, .. }) = self.proposal.take() else {
             return;
         };
-        self.queue
-            .iter_mut()
-            .for_each(|waiting| waiting.proposed = None);
-        let most_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
-        self.until_ms = Some(now_ms + draw(ballot, BATCH_MAX) % (most_ms + 1));
+        for waiting in &mut self.queue {
+            waiting.proposed = None;
+        }
+        let pause_max_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
+        self.until_ms = Some(now_ms + pseudo_random(ballot, BATCH_MAX) % (pause_max_ms + 1));
         self.failures += 1;
     }
 
-    /// None while it has nothing to wait for. With no effect left, the driver may then drop it.
+    /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits. With
+    /// no effect left, the driver may then drop the proposer.
     pub fn poll_timeout(&self) -> Option<u64> {
         let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
         Some(
@@ -436,13 +446,14 @@ impl<T> Proposer<T> {
         )
     }
 
-    /// Gives each expired request the deadline that `later` returns. Call it before
+    /// Gives each expired request the deadline that `new_deadline` returns. Call it before
     /// [`Self::handle_timeout`].
-    pub fn postpone(&mut self, now_ms: u64, later: impl Fn(&T) -> u64) {
-        self.queue
-            .iter_mut()
-            .filter(|it| it.deadline_ms <= now_ms)
-            .for_each(|it| it.deadline_ms = later(&it.ticket));
+    pub fn postpone(&mut self, now_ms: u64, new_deadline: impl Fn(&T) -> u64) {
+        for waiting in &mut self.queue {
+            if waiting.deadline_ms <= now_ms {
+                waiting.deadline_ms = new_deadline(&waiting.ticket);
+            }
+        }
     }
 
     /// Extends the current round. A new proposal would only add to the load of slow owners.
@@ -456,26 +467,27 @@ impl<T> Proposer<T> {
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
         self.queue
             .iter()
-            .filter(move |it| it.deadline_ms <= now_ms)
-            .map(|it| &it.request)
+            .filter(move |waiting| waiting.deadline_ms <= now_ms)
+            .map(|waiting| &waiting.request)
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        let end = |it: Waiting<T>| {
+        let end = |waiting: QueuedRequest<T>| {
             Effect::End(
-                it.ticket,
-                if it.request.is_untried() {
+                waiting.ticket,
+                if waiting.request.is_untried() {
                     End::Failed
                 } else {
                     End::Unknown
                 },
             )
         };
-        self.take_out(|it| it.deadline_ms <= now_ms, end);
+
+        self.remove_requests(|waiting| waiting.deadline_ms <= now_ms, end);
         if self.until_ms.is_some_and(|until| until <= now_ms) {
-            self.give_up(0, now_ms);
+            self.abort_proposal(0, now_ms);
             self.until_ms = None;
-            self.go_on();
+            self.start_if_idle();
         }
     }
 
@@ -487,9 +499,9 @@ impl<T> Proposer<T> {
 /// Selects the requests for the proposal with `ballot`, in the order in which to apply them. Each
 /// comes with its rank in the order of arrival.
 fn select_batch<T>(
-    queue: &mut VecDeque<Waiting<T>>,
+    queue: &mut VecDeque<QueuedRequest<T>>,
     ballot: Ballot,
-) -> Vec<(u64, &mut Waiting<T>)> {
+) -> Vec<(u64, &mut QueuedRequest<T>)> {
     // A request that came with a higher ballot waits: that one could still take effect after
     // this proposal.
     let ready = queue.iter_mut().filter(|waiting| {
@@ -501,25 +513,18 @@ fn select_batch<T>(
     });
     let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
 
-    // None has been answered, so every order is linearizable. In the order of arrival the
-    // nearest client would win every compare-and-set. Reads come last, so that their clients
-    // get the newest value. An undone take comes first, before any other step can judge its
-    // lease.
-    batch.sort_by_cached_key(
-        |(
-            nth,
-            Waiting {
-                request: Request { operation, .. },
-                ..
-            },
-        )| {
-            (
-                *operation == Operation::Read,
-                !operation.undoes_a_take(),
-                draw(ballot, *nth),
-            )
-        },
-    );
+    // No request has a response yet, so every order is linearizable. In the order of arrival the
+    // nearest client would win every compare-and-set. Reads come last, so that their clients get
+    // the newest value. An undone take comes first, before any other step can find its lease
+    // expired.
+    batch.sort_by_cached_key(|(nth, waiting)| {
+        let operation = &waiting.request.operation;
+        (
+            *operation == Operation::Read,
+            !operation.is_undo_take(),
+            pseudo_random(ballot, *nth),
+        )
+    });
     batch
 }
 
@@ -528,40 +533,35 @@ fn select_batch<T>(
 /// any request has taken effect, now or in an earlier try.
 fn apply_batch<T>(
     state: &mut State,
-    batch: Vec<(u64, &mut Waiting<T>)>,
+    batch: Vec<(u64, &mut QueuedRequest<T>)>,
     found: Option<&State>,
     version: Ballot,
-    keeping: Keeping,
-    around: Surroundings,
+    keeping: OpRetention,
+    around: ProposalContext,
 ) -> bool {
     let mut is_changed = false;
 
     // Versions rise in the order in which they take effect, because a sink's receiver keeps the
     // highest.
-    for (
-        nth,
-        (
-            _,
-            Waiting {
-                request, proposed, ..
-            },
-        ),
-    ) in (0..).zip(batch)
-    {
+    for (nth, (_, waiting)) in (0..).zip(batch) {
+        let QueuedRequest {
+            request, proposed, ..
+        } = waiting;
         let dot = Dot {
             counter: version.dot.counter + nth,
             ..version.dot
         };
-        let (outcome, changes) = match found.map_or(Past::NoEffect, |found| found.past_of(request))
-        {
-            Past::NoEffect => state.apply(
+        let (outcome, changes) = match found.map_or(EarlierTries::NoEffect, |found| {
+            found.earlier_tries_of(request)
+        }) {
+            EarlierTries::NoEffect => state.apply(
                 &request.operation,
                 Ballot { dot, ..version },
                 keeping,
                 around,
             ),
-            Past::TookEffect(outcome) => (outcome, true),
-            Past::Unknown => {
+            EarlierTries::TookEffect(outcome) => (outcome, true),
+            EarlierTries::Unknown => {
                 *proposed = Some(End::Unknown);
                 continue;
             }
@@ -579,7 +579,7 @@ fn apply_batch<T>(
 }
 
 /// A number that looks random, and that a simulation repeats.
-fn draw(ballot: Ballot, nth: u64) -> u64 {
+fn pseudo_random(ballot: Ballot, nth: u64) -> u64 {
     let seed = [
         ballot.stamp.0,
         ballot.dot.actor.node.0,
@@ -648,15 +648,15 @@ mod tests {
             },
             wall_ms: now_ms,
             above: None,
-            keeping: Keeping {
+            keeping: OpRetention {
                 memory: Memory {
                     now_ms,
-                    just_begun: false,
+                    has_just_started: false,
                 },
                 proposal_ms: 60_000,
                 name_ms: 0,
             },
-            around: Surroundings::default(),
+            around: ProposalContext::default(),
             chosen: None,
         };
         proposer.start(start, now_ms);

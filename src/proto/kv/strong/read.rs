@@ -26,7 +26,7 @@ pub enum Verdict {
 pub struct FastRead {
     rules: Rules,
     /// Each owner's accepted ballot; none if it has promised a higher one.
-    heard: Vec<(NodeId, Option<Ballot>)>,
+    responses: Vec<(NodeId, Option<Ballot>)>,
     failed: Owners,
     /// See [`Self::including`].
     included: Owners,
@@ -40,7 +40,7 @@ impl FastRead {
     pub fn new(rules: Rules, now_ms: u64) -> Self {
         Self {
             rules,
-            heard: Vec::new(),
+            responses: Vec::new(),
             failed: Owners::new(),
             included: Owners::new(),
             chosen: None,
@@ -56,6 +56,7 @@ impl FastRead {
         Self { included, ..self }
     }
 
+    /// Handles an owner's response. Returns the verdict once there is one.
     pub fn holds(
         &mut self,
         from: NodeId,
@@ -65,11 +66,11 @@ impl FastRead {
         let (promised, accepted) = ballots(object.as_deref());
         let settled =
             (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
-        self.heard.push((from, settled));
+        self.responses.push((from, settled));
         let agreeing: Owners = self
-            .heard
+            .responses
             .iter()
-            .filter(|(_, it)| *it == Some(accepted))
+            .filter(|(_, ballot)| *ballot == Some(accepted))
             .map(|(owner, _)| *owner)
             .collect();
         if settled.is_some() && self.rules.can_read(&agreeing) {
@@ -78,31 +79,32 @@ impl FastRead {
 
         let covers_included = |chosen: Ballot| {
             self.included.iter().all(|included| {
-                self.heard.iter().any(|(owner, held)| {
+                self.responses.iter().any(|(owner, held)| {
                     owner == included && held.is_some_and(|held| held <= chosen)
                 })
             })
         };
         match self.chosen.take_if(|(ballot, _)| covers_included(*ballot)) {
             Some((_, object)) => Some(Verdict::Chosen(object)),
-            None => self.doubt(now_ms),
+            None => self.check_doubt(now_ms),
         }
     }
 
-    /// An owner refused, or cannot be reached.
+    /// Records that an owner refused or cannot be reached.
     pub fn fails(&mut self, from: NodeId, now_ms: u64) -> Option<Verdict> {
         self.failed.push(from);
-        self.doubt(now_ms)
+        self.check_doubt(now_ms)
     }
 
-    fn doubt(&mut self, now_ms: u64) -> Option<Verdict> {
-        let heard: Owners = self.heard.iter().map(|(owner, _)| *owner).collect();
-        if self.rules.can_read(&heard) {
+    fn check_doubt(&mut self, now_ms: u64) -> Option<Verdict> {
+        let responders: Owners = self.responses.iter().map(|(owner, _)| *owner).collect();
+        if self.rules.can_read(&responders) {
             self.until_ms = self.until_ms.min(now_ms + GRACE_MS);
         }
-        let left = self.rules.without(&self.failed);
-        (left.iter().all(|owner| heard.contains(owner)) || !self.rules.can_read(&left))
-            .then_some(Verdict::Doubt)
+        let remaining = self.rules.without(&self.failed);
+        (remaining.iter().all(|owner| responders.contains(owner))
+            || !self.rules.can_read(&remaining))
+        .then_some(Verdict::Doubt)
     }
 
     /// The deadline, after which the verdict is [`Verdict::Doubt`].

@@ -1,5 +1,5 @@
-//! What a proposer or reader asks the owners of a strong key, and their answers. Variants are
-//! appended, never reordered.
+//! The requests of a proposer or reader to the owners of a strong key, and their responses.
+//! Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -74,16 +74,16 @@ mod tests {
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition, Memory};
     use crate::kv::strong::cell::Cell;
-    use crate::kv::strong::operation::{Keeping, Operation, Request, Surroundings};
+    use crate::kv::strong::operation::{OpRetention, Operation, ProposalContext, Request};
     use ringfort_base::codec::{self, Blob};
     use ringfort_base::id::{BucketId, Incarnation, OpId};
 
     #[test]
     fn an_outbox_keeps_its_bytes_and_shows_no_value() {
-        let keeping = Keeping {
+        let keeping = OpRetention {
             memory: Memory {
                 now_ms: 0,
-                just_begun: false,
+                has_just_started: false,
             },
             proposal_ms: 0,
             name_ms: 0,
@@ -111,7 +111,7 @@ mod tests {
                 &write,
                 version,
                 keeping,
-                Surroundings {
+                ProposalContext {
                     sink: Some(SinkId(1)),
                     time: Default::default(),
                 },
@@ -159,10 +159,10 @@ mod tests {
             condition: Condition::Absent,
             name: Some(OpId(6)),
         };
-        let keeping = Keeping {
+        let keeping = OpRetention {
             memory: Memory {
                 now_ms: 7,
-                just_begun: false,
+                has_just_started: false,
             },
             proposal_ms: 8,
             name_ms: 9,
@@ -172,9 +172,9 @@ mod tests {
             accepted: ballot,
             ..Cell::of(None)
         };
-        let (outcome, _) = cell
-            .state
-            .apply(&operation, ballot, keeping, Surroundings::default());
+        let (outcome, _) =
+            cell.state
+                .apply(&operation, ballot, keeping, ProposalContext::default());
         cell.state.note(ballot, keeping);
         let stored = cell.clone().into_object().encode(&key);
         assert_eq!(

@@ -77,7 +77,7 @@ pub(crate) struct Move {
 }
 
 /// The result of one call of [`ChunkedIndex::collect_page`].
-pub(crate) enum Step {
+pub(crate) enum CollectionStep {
     /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the
     /// collection.
     Moves(Vec<Move>),
@@ -187,26 +187,29 @@ impl ChunkedIndex {
     pub(crate) fn collect_page(
         &self,
         collection: &mut Collection,
-        room: DiskSpace,
-    ) -> Result<Step, IndexError> {
+        space: DiskSpace,
+    ) -> Result<CollectionStep, IndexError> {
         if collection.cursor.is_some() {
-            return self.scan_page(collection, room).map(Step::Moves);
+            return self.scan_page(collection, space).map(CollectionStep::Moves);
         }
 
         let writer = &mut *self.writer.lock();
         match &collection.phase {
             Phase::Measuring(usage) => {
-                let (chosen, all_fit) = choose_files(usage, room, collection.is_removed);
-                chosen.iter().for_each(|file| writer.appender.close(*file));
+                let (chosen, all_fit) = choose_files(usage, space, collection.is_removed);
+                for file in &chosen {
+                    writer.appender.close(*file);
+                }
+
                 collection.is_incomplete |= !all_fit;
                 collection.cursor =
                     (!chosen.is_empty()).then(|| start_of_bucket(0, collection.bucket));
                 collection.phase = Phase::Emptying(chosen);
-                Ok(Step::Moves(Vec::new()))
+                Ok(CollectionStep::Moves(Vec::new()))
             }
             Phase::Emptying(chosen) => {
                 writer.obsolete.extend(chosen);
-                Ok(Step::Ended {
+                Ok(CollectionStep::Ended {
                     needs_checkpoint: !chosen.is_empty(),
                 })
             }
@@ -219,7 +222,7 @@ impl ChunkedIndex {
     fn scan_page(
         &self,
         collection: &mut Collection,
-        room: DiskSpace,
+        space: DiskSpace,
     ) -> Result<Vec<Move>, IndexError> {
         let Collection {
             bucket,
@@ -229,12 +232,14 @@ impl ChunkedIndex {
             is_incomplete,
             damage,
         } = collection;
-        let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES
+        let may_leave_tree = space.free > 2 * space.reserve + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
         let mut found = Vec::new();
         let mut weight = 0;
 
-        while let Some(from) = cursor.take_if(|_| weight < PAGE_BYTES) {
+        while weight < PAGE_BYTES
+            && let Some(from) = cursor.take()
+        {
             let partition = IndexKey::of_record(&from).partition();
             *cursor = partition
                 .0
@@ -348,10 +353,10 @@ impl ChunkedIndex {
 /// emptying.
 fn choose_files(
     usage: &BTreeMap<FileId, Usage>,
-    room: DiskSpace,
+    space: DiskSpace,
     is_removed: bool,
 ) -> (BTreeSet<FileId>, bool) {
-    let is_low_on_space = room.free < room.reserve;
+    let is_low_on_space = space.free < space.reserve;
     let is_worthwhile = |&(_, &Usage { bytes, live_bytes }): &(&FileId, &Usage)| {
         let threshold = if is_low_on_space {
             GARBAGE_BYTES_MIN
@@ -365,9 +370,9 @@ fn choose_files(
 
     // Use only half of the available space, so that the copies do not make the node reject writes.
     let mut budget = if is_low_on_space {
-        room.free / 2
+        space.free / 2
     } else {
-        (room.free - room.reserve) / 2
+        (space.free - space.reserve) / 2
     };
     let mut chosen = BTreeSet::new();
     for (file, usage) in candidates {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ChunkedIndex;
-use super::collect::{Collection, DiskSpace, Step};
+use super::collect::{Collection, CollectionStep, DiskSpace};
 use super::files::{FileId, Pointer};
 use crate::index::{Change, FrozenScan, Index, directory};
 use ringfort_base::codec::{self, Blob};
@@ -73,7 +73,7 @@ fn begin(index: &ChunkedIndex) -> Collection {
 
 fn collect(index: &ChunkedIndex, room: DiskSpace) -> Collection {
     let mut collection = begin(index);
-    while let Step::Moves(moves) = index.collect_page(&mut collection, room).unwrap() {
+    while let CollectionStep::Moves(moves) = index.collect_page(&mut collection, room).unwrap() {
         index.relocate(&moves).unwrap();
     }
     settle(index);
@@ -148,7 +148,9 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                         .take()
                         .unwrap_or_else(|| (begin(&index), Vec::new()));
                     index.relocate(&moves).unwrap();
-                    if let Step::Moves(moves) = index.collect_page(&mut collection, ROOM).unwrap() {
+                    if let CollectionStep::Moves(moves) =
+                        index.collect_page(&mut collection, ROOM).unwrap()
+                    {
                         running = Some((collection, moves));
                     }
                 }

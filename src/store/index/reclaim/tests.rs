@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Pass, measure};
 use crate::index::guard::Guard;
-use crate::index::levels::{Levels, Outcome, bytes_of};
+use crate::index::levels::{CompactionOutcome, Levels, bytes_of};
 use crate::index::view::Views;
 
 const KEYS: u64 = 200;
@@ -92,7 +92,7 @@ impl Rig {
         }
     }
 
-    fn pass(&self, is_short: bool) -> Outcome {
+    fn pass(&self, is_short: bool) -> CompactionOutcome {
         let mut pass = Pass::begin(&self.levels, is_short);
         (0..100)
             .find_map(|_| pass.step(&self.levels).unwrap())
@@ -165,7 +165,7 @@ fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
         rig.set(round, round % 2);
         rig.set(KEYS - 1, 1);
         rig.flush_to(0);
-        while rig.levels.compact().unwrap() == Outcome::Done {}
+        while rig.levels.compact().unwrap() == CompactionOutcome::Done {}
         assert!(rig.levels.level(0).len() < 4);
         rig.check();
     }
@@ -194,10 +194,10 @@ fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
     (0..15).for_each(|key| rig.set(key, 0));
     rig.flush_to(0);
     let before = bytes_of(&rig.levels.tables());
-    assert_eq!(rig.pass(false), Outcome::NothingToDo);
-    assert_eq!(rig.pass(true), Outcome::Done);
+    assert_eq!(rig.pass(false), CompactionOutcome::NothingToDo);
+    assert_eq!(rig.pass(true), CompactionOutcome::Done);
     assert!(bytes_of(&rig.levels.tables()) <= before - 14 * 80_000);
-    assert_eq!(rig.pass(true), Outcome::NothingToDo);
+    assert_eq!(rig.pass(true), CompactionOutcome::NothingToDo);
     rig.check();
 }
 
@@ -275,7 +275,7 @@ fn a_flush_does_not_wait_for_a_long_merge() {
         });
 
         gate.opened.set(()).unwrap();
-        assert_eq!(merging.join().unwrap(), Outcome::Done);
+        assert_eq!(merging.join().unwrap(), CompactionOutcome::Done);
         assert!(is_flushed);
         rig.check();
     }

@@ -210,7 +210,7 @@ impl Run {
             Step::Prepare => {
                 let (disk, tag, number, size) = self.log().wants_next().unwrap();
                 let next = log::prepare(&*disk, tag, number, size).unwrap();
-                self.log().give_next(next);
+                self.log().set_next(next);
                 Ok(self.model.clone())
             }
             Step::Reopen => {
@@ -320,7 +320,7 @@ impl Run {
         drop(log);
         log = same(&disk, &expected, "opened again")?.log;
         if let Some((_, tag, number, size)) = log.wants_next() {
-            log.give_next(log::prepare(&disk, tag, number, size).unwrap());
+            log.set_next(log::prepare(&disk, tag, number, size).unwrap());
         }
         same(
             &MemoryDisk::holding(disk.platter().after_cut()),

@@ -305,7 +305,7 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
         }
         let report = open(&disk, SIZES).unwrap().report;
         assert!(
-            report.cut.is_none() && report.mended.is_empty(),
+            report.cut.is_none() && report.repairs.is_empty(),
             "{report:?}"
         );
     }

@@ -97,7 +97,7 @@ impl Built {
             Err(error) => panic!("{error}"),
         };
         let report = opened.report;
-        assert!(report.cut.is_some() || !report.mended.is_empty(), "silent");
+        assert!(report.cut.is_some() || !report.repairs.is_empty(), "silent");
         assert!(
             self.groups.starts_with(&opened.groups),
             "a replayed record is not what was written"

@@ -14,7 +14,7 @@ use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARKS_APART, NotCommitted, OnPoison, Pending, Queue,
+    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, NotCommitted, OnPoison, Pending, Queue,
     Sequence, Shared,
 };
 use crate::disk::Disk;
@@ -39,19 +39,20 @@ pub(super) fn spawn<D: Disk>(
     follower: impl Follower,
     on_poison: OnPoison,
 ) -> io::Result<thread::JoinHandle<()>> {
-    let (ask, asked) = mpsc::sync_channel(1);
+    let (segment_requests, receiver) = mpsc::sync_channel(1);
     let preparer = Arc::clone(shared);
     thread::Builder::new()
         .name(format!("{name}-segments"))
-        .spawn(move || prepare_segments::<D>(&asked, &preparer))?;
+        .spawn(move || prepare_segments::<D>(&receiver, &preparer))?;
+
     let writer = Writer {
         log,
         shared: Arc::clone(shared),
         follower,
-        ask,
-        asked: 0,
+        segment_requests,
+        last_requested: 0,
         traffic: Traffic::new(),
-        unmarkable: false,
+        mark_lacked_space: false,
         next_mark: time::mono(),
         is_refusing: false,
         writers: 0,
@@ -62,8 +63,8 @@ pub(super) fn spawn<D: Disk>(
         .spawn(move || writer.run(on_poison))
 }
 
-/// What to prepare: disk, tag, number, size, and how.
-type Wanted<D> = ((Arc<D>, u64, u64, u64), Fill);
+/// The disk, tag, number and size of a segment to prepare, and how to fill it.
+type SegmentRequest<D> = ((Arc<D>, u64, u64, u64), Fill);
 
 /// What was written since the last segment was requested.
 struct Traffic {
@@ -99,12 +100,16 @@ impl Traffic {
     }
 }
 
-fn prepare_segments<D: Disk>(asked: &mpsc::Receiver<Wanted<D>>, shared: &Shared<D::File>) {
-    while let Ok(((disk, tag, number, size), fill)) = asked.recv() {
+fn prepare_segments<D: Disk>(
+    requests: &mpsc::Receiver<SegmentRequest<D>>,
+    shared: &Shared<D::File>,
+) {
+    while let Ok(((disk, tag, number, size), fill)) = requests.recv() {
         let prepared = log::prepare_with(&*disk, tag, number, size, fill)
             // The writer retries when it needs the segment, and reports a failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();
+
         let mut queue = shared.lock();
         queue.prepared = prepared;
         queue.preparing = false;
@@ -117,26 +122,29 @@ struct Writer<D: Disk, W: Follower> {
     log: Log<D>,
     shared: Arc<Shared<D::File>>,
     follower: W,
-    ask: mpsc::SyncSender<Wanted<D>>,
-    /// The last segment asked for.
-    asked: u64,
+    segment_requests: mpsc::SyncSender<SegmentRequest<D>>,
+    /// The number of the last segment that was requested.
+    last_requested: u64,
     traffic: Traffic,
     /// The last mark found no space. Each attempt fills the disk, so the next one waits for another
     /// group.
-    unmarkable: bool,
+    mark_lacked_space: bool,
     /// The earliest time for the next mark.
     next_mark: Instant,
+    /// The last group was refused for lack of space, which is logged only once.
     is_refusing: bool,
     /// The estimated number of concurrent writers.
     writers: usize,
+    /// The sequence of the last record that was committed or refused.
     committed: Sequence,
 }
 
-enum Work<F> {
+/// The next thing that the writer's thread does.
+enum WriterAction<F> {
     Group(Vec<Pending>),
     Mark,
     Prove(Position),
-    Room(Vec<(usize, oneshot::Sender<bool>)>),
+    Reserve(Vec<(usize, oneshot::Sender<bool>)>),
     Prepared(Segment<F>),
     Close,
 }
@@ -154,32 +162,35 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 source: io::Error::other("its thread panicked"),
             },
         };
+
         drop(shared.abandon());
         on_poison(&error);
     }
 
     fn work(mut self) -> Result<(), JournalError> {
         loop {
-            self.ask_for_next();
-            let work = self.next_work();
+            self.request_next_segment();
+            let action = self.next_action();
+
             // Any step can hang on the disk, and every write then waits behind it.
             self.shared
                 .stats
                 .began_ms
                 .store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
-            match work {
-                Work::Group(group) => self.commit(group)?,
-                Work::Mark => self.mark()?,
-                Work::Prove(position) => match self.prove(position) {
+            match action {
+                WriterAction::Group(group) => self.commit(group)?,
+                WriterAction::Mark => self.mark()?,
+                WriterAction::Prove(position) => match self.prove(position) {
                     Err(error @ (JournalError::Io { .. } | JournalError::NoSpace { .. })) => {
                         tracing::warn!(%error, "old journal segments stay for now");
                     }
                     other => other?,
                 },
-                Work::Room(asked) => self.make_room(asked)?,
-                Work::Prepared(segment) => self.take_prepared(segment),
-                Work::Close => return self.close(),
+                WriterAction::Reserve(requests) => self.make_room(requests)?,
+                WriterAction::Prepared(segment) => self.take_prepared(segment),
+                WriterAction::Close => return self.close(),
             }
+
             self.shared.stats.began_ms.store(0, Ordering::Relaxed);
         }
     }
@@ -191,28 +202,30 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             .wants_next()
             .is_some_and(|(_, _, number, _)| number == segment.number)
         {
-            self.log.give_next(segment);
+            self.log.set_next(segment);
         }
     }
 
-    fn ask_for_next(&mut self) {
-        if let Some(wanted) = self.log.wants_next()
-            && self.asked < wanted.2
-        {
-            let number = wanted.2;
-            let mut queue = self.shared.lock();
-            // If the preparer is busy, ask again on a later turn.
-            if !queue.preparing {
-                let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill();
-                queue.preparing = self.ask.try_send((wanted, fill)).is_ok();
-                self.asked = number;
-            }
+    fn request_next_segment(&mut self) {
+        let Some(segment @ (_, _, number, _)) = self.log.wants_next() else {
+            return;
+        };
+        if number <= self.last_requested {
+            return;
+        }
+
+        // If the segment thread is busy, a later iteration sends the request.
+        let mut queue = self.shared.lock();
+        if !queue.preparing {
+            let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill();
+            queue.preparing = self.segment_requests.try_send((segment, fill)).is_ok();
+            self.last_requested = number;
         }
     }
 
     /// Waits for the segment being prepared if a group with this body needs it. Two threads that
     /// create the same file would remove each other's.
-    fn await_next(&mut self, body_len: usize) {
+    fn wait_for_next_segment(&mut self, body_len: usize) {
         if !self.log.fits(body_len)
             && let Some(segment) = self.finish_preparing()
         {
@@ -230,88 +243,91 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers,
     /// so one sync serves many. A lone writer does not wait.
-    fn next_work(&mut self) -> Work<D::File> {
+    fn next_action(&mut self) -> WriterAction<D::File> {
         let mut queue = self.shared.lock();
         // The last quarter arrives while this group syncs.
-        let worthwhile = self.writers - self.writers / 4;
+        let target_records = self.writers - self.writers / 4;
         let mut gather_until: Option<Instant> = None;
+
         loop {
             if let Some(segment) = queue.prepared.take() {
-                return Work::Prepared(segment);
+                return WriterAction::Prepared(segment);
             }
             if let Some(position) = queue.proven.take() {
-                return Work::Prove(position);
+                return WriterAction::Prove(position);
             }
-            if !queue.room.is_empty() {
-                return Work::Room(std::mem::take(&mut queue.room));
+            if !queue.reservations.is_empty() {
+                return WriterAction::Reserve(std::mem::take(&mut queue.reservations));
             }
+
             if !queue.waiting.is_empty() {
                 let until = *gather_until.get_or_insert_with(|| time::mono() + GROUP_GATHER_MAX);
                 let left = until.saturating_duration_since(time::mono());
-                if queue.closed || queue.waiting.len() >= worthwhile || left.is_zero() {
-                    return Work::Group(take_group(&mut queue));
+                if queue.closed || queue.waiting.len() >= target_records || left.is_zero() {
+                    return WriterAction::Group(take_group(&mut queue));
                 }
-                queue.wanted = worthwhile;
+                queue.wake_threshold = target_records;
                 wait(&self.shared.wake, &mut queue, Some(left));
-                queue.wanted = 1;
+                queue.wake_threshold = 1;
                 continue;
             }
+
             if queue.closed {
-                return Work::Close;
+                return WriterAction::Close;
             }
-            let until_mark = || {
-                self.next_mark
-                    .saturating_duration_since(time::mono())
-                    .max(JOURNAL_MARK_IDLE)
+
+            let idle = if self.log.wants_mark() && !self.mark_lacked_space {
+                let until_mark = self.next_mark.saturating_duration_since(time::mono());
+                Some(until_mark.max(JOURNAL_MARK_IDLE))
+            } else {
+                None
             };
-            let idle = (self.log.wants_mark() && !self.unmarkable).then(until_mark);
             wait(&self.shared.wake, &mut queue, idle);
             if idle.is_some()
                 && queue.waiting.is_empty()
                 && !queue.closed
                 && queue.proven.is_none()
-                && queue.room.is_empty()
+                && queue.reservations.is_empty()
             {
-                return Work::Mark;
+                return WriterAction::Mark;
             }
         }
     }
 
     fn make_room(
         &mut self,
-        asked: Vec<(usize, oneshot::Sender<bool>)>,
+        requests: Vec<(usize, oneshot::Sender<bool>)>,
     ) -> Result<(), JournalError> {
-        let largest = asked
+        let largest = requests
             .iter()
             .map(|(len, _)| format::record_bytes(*len))
             .max()
             .unwrap_or_default();
-        self.await_next(largest);
-        let made = match self.log.make_room(largest) {
+        self.wait_for_next_segment(largest);
+        let has_room = match self.log.make_room(largest) {
+            Ok(()) => true,
             Err(JournalError::NoSpace { .. }) => false,
-            made => made.map(|()| true)?,
+            Err(error) => return Err(error),
         };
-        for (_, tell) in asked {
-            let _gone = tell.send(made);
+
+        for (_, sender) in requests {
+            let _gone = sender.send(has_room);
         }
         Ok(())
     }
 
     fn mark(&mut self) -> Result<(), JournalError> {
-        self.await_next(0);
+        self.wait_for_next_segment(0);
         match self.log.mark() {
+            Ok(_) => {
+                self.next_mark = time::mono() + JOURNAL_MARK_INTERVAL_MIN;
+                self.publish_group();
+            }
             // A mark is only a precaution. Writes report the full disk.
-            Err(JournalError::NoSpace { .. }) => {
-                self.unmarkable = true;
-                Ok(())
-            }
-            other => {
-                other?;
-                self.next_mark = time::mono() + JOURNAL_MARKS_APART;
-                self.note_group();
-                Ok(())
-            }
+            Err(JournalError::NoSpace { .. }) => self.mark_lacked_space = true,
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     fn prove(&mut self, position: Position) -> Result<(), JournalError> {
@@ -320,8 +336,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.log.purge(unneeded)
     }
 
-    /// Must run before the group is acked.
-    fn note_group(&self) {
+    /// Publishes the needed segments and the last durable group. Call it before acking the group.
+    fn publish_group(&self) {
         self.shared.needed.note(&self.log.needed());
         self.shared
             .durable_group
@@ -330,17 +346,17 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     fn commit(&mut self, group: Vec<Pending>) -> Result<(), JournalError> {
         let started = time::mono();
-        self.await_next(
-            group
-                .iter()
-                .map(|pending| format::record_bytes(pending.record.len()))
-                .sum(),
-        );
+        let body_len = group
+            .iter()
+            .map(|pending| format::record_bytes(pending.record.len()))
+            .sum();
+        self.wait_for_next_segment(body_len);
+
         let written = self
             .log
             .append(group.iter().map(|pending| &*pending.record));
-        let behind = match written {
-            Ok(behind) => behind,
+        let end = match written {
+            Ok(end) => end,
             Err(JournalError::NoSpace { source }) => {
                 if !std::mem::replace(&mut self.is_refusing, true) {
                     tracing::warn!(%source, "no room in the journal: writes are refused");
@@ -350,11 +366,13 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             }
             Err(error) => return Err(error),
         };
+
         self.is_refusing = false;
         self.log.sync()?;
-        self.unmarkable = false;
+        self.mark_lacked_space = false;
         self.count_writers(group.len());
         self.committed += group.len() as u64;
+
         let stats = &self.shared.stats;
         stats.groups.fetch_add(1, Ordering::Relaxed);
         stats
@@ -363,11 +381,12 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         stats
             .busy_ns
             .fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
-        // The time that the follower takes is not the disk's.
+        // The follower's time must not count as time spent on the disk.
         stats.began_ms.store(0, Ordering::Relaxed);
         if let Some(bucket) = stats.took.get(sync_bucket(time::millis(started.elapsed()))) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
+
         let (records, acks): (Vec<_>, Vec<_>) = group
             .into_iter()
             .map(|pending| (pending.record, pending.ack))
@@ -375,9 +394,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         stats.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.traffic.count(bytes);
-        self.note_group();
+
+        self.publish_group();
         self.publish_durable();
-        self.follower.committed(records, self.committed, behind);
+        self.follower.committed(records, self.committed, end);
         for ack in acks {
             // The write is durable even if its client has gone.
             let _gone = ack.send(Ok(()));
@@ -385,7 +405,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         Ok(())
     }
 
-    /// Waits for pauses to end. The lock keeps a new one from beginning before the store.
+    /// Raises `durable` once all pauses have ended. The lock is held until then, except during the
+    /// waits, so that no new pause begins between the check and the update.
     fn publish_durable(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {
@@ -401,7 +422,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// so that a short pause of some writers does not shrink the groups.
     fn count_writers(&mut self, in_group: usize) {
         let now = in_group + self.shared.lock().waiting.len();
-        self.writers = still_writing(self.writers, now);
+        self.writers = estimate_writers(self.writers, now);
     }
 
     /// Fails an unwritten group and everything submitted after it, because a later record may build
@@ -418,6 +439,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             refused.extend(acks);
             group = take_group(&mut self.shared.lock());
         }
+
         // Send the errors last. Otherwise clients that retry at once could keep the loop above
         // running forever.
         for ack in refused {
@@ -428,12 +450,14 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     fn close(mut self) -> Result<(), JournalError> {
         // The next open must not find a half-made segment.
         drop(self.finish_preparing());
+
         let proven = self.shared.lock().proven.take();
         if let Some(position) = proven
             && let Err(error) = self.prove(position)
         {
             tracing::warn!(%error, "the proven position could not be noted");
         }
+
         match self.log.close() {
             Err(error @ JournalError::NoSpace { .. }) => {
                 tracing::warn!(%error, "the next start reads the journal as after a power cut");
@@ -444,9 +468,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 }
 
-/// Decays by an eighth per group, and by at least one, so a lone writer eventually waits for
-/// nobody.
-pub(in crate::journal) fn still_writing(before: usize, now: usize) -> usize {
+/// Estimates the number of concurrent writers. The estimate decays by an eighth per group, and by
+/// at least one, so a lone writer eventually does not wait.
+pub(in crate::journal) fn estimate_writers(before: usize, now: usize) -> usize {
     now.max(before - before.div_ceil(8))
 }
 

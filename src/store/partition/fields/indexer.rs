@@ -27,9 +27,9 @@ use crate::index::{Change, Index, IndexError};
 use crate::partition::scan::end_of_bucket;
 
 const VERSION: u8 = 1;
-const LIST: [u8; 8] = [0; 8];
-/// Objects or rows per step. This bounds how long writes wait.
-const STEP: usize = 2000;
+const LIST_KEY: [u8; 8] = [0; 8];
+/// One step handles at most this many objects or rows, which bounds how long writes wait.
+const STEP_ITEMS: usize = 2000;
 const STEP_BYTES: usize = 4 * 1024 * 1024;
 /// What a row takes in memory besides its position, roughly.
 const ROW_OVERHEAD_BYTES: usize = 64;
@@ -37,13 +37,13 @@ const ROW_OVERHEAD_BYTES: usize = 64;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Rows to add, each with its partition, and rows to remove.
-type Rows = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
+type RowChanges = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
 
 pub(crate) struct Indexer {
     pub(crate) shared: Arc<Fields>,
     /// `None` if the store keeps no field indexes.
     dir: Option<PathBuf>,
-    wanted: Vec<index::Index>,
+    configured: Vec<index::Index>,
     /// The indexes that get rows, with their ids.
     kept: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
     /// The id of the index being built, and the last key it covers.
@@ -57,17 +57,14 @@ pub(crate) struct Indexer {
 }
 
 fn read_list(tree: &FjallIndex) -> Option<Built> {
-    codec::unseal(VERSION, &LIST, &tree.get(&LIST).ok()??).ok()
+    codec::unseal(VERSION, &LIST_KEY, &tree.get(&LIST_KEY).ok()??).ok()
 }
 
 fn remove_dir(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Removes a closed tree durably, if there is one.
@@ -88,37 +85,35 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl Indexer {
-    /// A tree whose list of tables has a number below `list_number_min` is an older copy. Fails if
-    /// an unusable tree cannot be removed.
+    /// Opens the tree in `dir`, if there is a usable one. A tree whose list of tables has a number
+    /// below `list_number_min` is an older copy, and is discarded. Fails if an unusable tree cannot
+    /// be removed.
     pub(crate) fn open(dir: Option<PathBuf>, list_number_min: u64) -> Result<Self, IndexError> {
-        let shared = Default::default();
-        let wanted = Default::default();
-        let kept = Default::default();
-        let cursor = Default::default();
-        let skipped = Default::default();
-        let sweep_from = Default::default();
         let mut indexer = Self {
-            shared,
+            shared: Arc::default(),
             dir,
-            wanted,
-            kept,
-            cursor,
-            skipped,
-            sweep_from,
+            configured: Vec::new(),
+            kept: BTreeMap::new(),
+            cursor: None,
+            skipped: BTreeSet::new(),
+            sweep_from: None,
             retry_at: None,
             unflushed_bytes: 0,
         };
+
         let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else {
             return Ok(indexer);
         };
+
         let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir))
             .ok()
             .and_then(Result::ok);
         let tree = tree.filter(|tree| tree.list_number() >= list_number_min);
+
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
             Some((built, tree)) => {
                 *indexer.shared.tree.write() = Some(tree);
-                indexer.wanted = built.values().map(|(index, _)| index.clone()).collect();
+                indexer.configured = built.values().map(|(index, _)| index.clone()).collect();
                 indexer.publish(built);
             }
             None => indexer.discard()?,
@@ -134,6 +129,7 @@ impl Indexer {
                 .or_default()
                 .push((*id, index.clone()));
         }
+
         *self.shared.buckets.write() = self.kept.keys().copied().collect();
         self.sweep_from = (!built.is_empty()).then(|| row(1, &[]));
         self.cursor.take_if(|(id, _)| !built.contains_key(id));
@@ -144,21 +140,23 @@ impl Indexer {
     /// writes.
     fn discard(&mut self) -> Result<(), IndexError> {
         self.publish(Built::new());
-        (*self.shared.tree.write(), self.unflushed_bytes) = (None, 0);
+        *self.shared.tree.write() = None;
+        self.unflushed_bytes = 0;
         self.shared.is_damaged.store(false, Ordering::Release);
         self.dir.as_deref().map_or(Ok(()), remove_tree)
     }
 
-    /// A failure of this tree must not stop the main index.
+    /// Discards the tree if `result` is an error, because its failure must not stop the main index.
     fn or_discard(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
-        (*self.shared.failure.lock(), self.retry_at) =
-            (Some(error.to_string()), Some(time::mono() + RETRY_AFTER));
+        let failure = error.to_string();
+        self.retry_at = Some(time::mono() + RETRY_AFTER);
+        *self.shared.failure.lock() = Some(failure);
         self.discard()
     }
 
-    fn write(&mut self, rows: &Rows) -> Result<(), IndexError> {
+    fn write(&mut self, rows: &RowChanges) -> Result<(), IndexError> {
         let mut changes: Vec<Change<'_>> = rows
             .iter()
             .map(|(key, value)| Change {
@@ -169,6 +167,7 @@ impl Indexer {
         // Add before removing, so that a concurrent search finds a changed key under one of its
         // values.
         changes.sort_by_key(|change| change.object.is_none());
+
         self.unflushed_bytes += rows.keys().map(|row| row.len() as u64).sum::<u64>();
         self.shared
             .tree
@@ -178,11 +177,11 @@ impl Indexer {
     }
 
     fn write_list(&mut self) -> Result<(), IndexError> {
-        let list = codec::seal(VERSION, &LIST, &*self.shared.built.lock());
+        let list = codec::seal(VERSION, &LIST_KEY, &*self.shared.built.lock());
         self.unflushed_bytes += list.len() as u64;
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
             tree.apply(&[Change {
-                key: &LIST,
+                key: &LIST_KEY,
                 object: Some(&list),
             }])
         })
@@ -200,7 +199,7 @@ impl Indexer {
     ) -> Result<(), IndexError> {
         let mut changes = changes.iter();
         while changes.len() > 0 && !self.kept.is_empty() {
-            let mut rows = Rows::new();
+            let mut rows = RowChanges::new();
             let mut bytes = 0;
             while bytes < STEP_BYTES
                 && let Some(change) = changes.next()
@@ -218,7 +217,7 @@ impl Indexer {
     /// Adds the rows that one change causes, and returns their size in memory.
     fn add_rows(
         &self,
-        rows: &mut Rows,
+        rows: &mut RowChanges,
         objects: &impl Index,
         change: &Change<'_>,
         is_replay: bool,
@@ -236,10 +235,9 @@ impl Indexer {
 
         let mut bytes = 0;
         for (id, index) in indexes {
-            let [old, new] = [&old, &new].map(|it| {
-                it.as_ref()
-                    .map(|it| index.positions(key.user_key(), it))
-                    .unwrap_or_default()
+            let [old, new] = [&old, &new].map(|object| match object {
+                Some(object) => index.positions(key.user_key(), object),
+                None => Default::default(),
             });
             let removed = old.difference(&new).map(|position| (position, None));
             // In a replay, the main index may have got further than this tree.
@@ -257,7 +255,7 @@ impl Indexer {
         bytes
     }
 
-    /// See [`Self::open`].
+    /// The number of the tree's list of tables, by which [`Self::open`] detects an older copy.
     pub(crate) fn list_number(&self) -> u64 {
         self.shared
             .tree
@@ -290,26 +288,30 @@ impl Indexer {
             .iter()
             .filter(|(_, (_, built))| *built != Partitions::ALL)
             .find_map(|(id, (index, built))| {
-                let is_open =
-                    |it: &PartitionId| !built.contains(*it) && !self.skipped.contains(&(*id, *it));
-                Some((*id, index.clone(), PartitionId::all().find(is_open)?))
+                let is_pending = |partition: &PartitionId| {
+                    !built.contains(*partition) && !self.skipped.contains(&(*id, *partition))
+                };
+                Some((*id, index.clone(), PartitionId::all().find(is_pending)?))
             })
     }
 
     /// When [`Self::step`] next has work. Without disk space it neither builds nor sweeps.
     pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
-        let is_told =
-            self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
+        let has_request = self.shared.configured.lock().is_some()
+            || self.shared.is_damaged.load(Ordering::Acquire);
         let has_suspects = !self.shared.suspects.lock().is_empty();
-        if is_told
+        if has_request
             || has_suspects
             || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some())
         {
             return Some(time::mono());
         }
-        self.retry_at.filter(|_| has_room)
+
+        if has_room { self.retry_at } else { None }
     }
 
+    /// Runs one bounded step. Checks of suspect keys come first, then changes of the configuration,
+    /// builds, and last the sweep.
     pub(crate) fn step(&mut self, objects: &impl Index) -> Result<(), IndexError> {
         let suspects = std::mem::take(&mut *self.shared.suspects.lock());
         if !suspects.is_empty() {
@@ -317,21 +319,21 @@ impl Indexer {
             return self.or_discard(checked);
         }
 
-        let wanted = self.shared.wanted.lock().take();
+        let configured = self.shared.configured.lock().take();
         let done = if self.shared.is_damaged.load(Ordering::Acquire) {
             tracing::warn!(
                 error = self.shared.failure(),
                 "the indexes on fields are damaged; they are built again"
             );
-            self.wanted = wanted.unwrap_or_else(|| self.wanted.clone());
+            self.configured = configured.unwrap_or_else(|| self.configured.clone());
             self.discard()?;
-            self.adopt()
-        } else if let Some(wanted) = wanted {
-            self.wanted = wanted;
-            self.adopt()
+            self.apply_configuration()
+        } else if let Some(configured) = configured {
+            self.configured = configured;
+            self.apply_configuration()
         } else if self.retry_at.take_if(|at| *at <= time::mono()).is_some() {
             self.skipped.clear();
-            self.adopt()
+            self.apply_configuration()
         } else if let Some((id, index, partition)) = self.next_unbuilt() {
             self.build(objects, id, &index, partition)
         } else {
@@ -376,23 +378,30 @@ impl Indexer {
         Ok(())
     }
 
-    fn adopt(&mut self) -> Result<(), IndexError> {
-        let Some(dir) = self.dir.as_ref().filter(|_| !self.wanted.is_empty()) else {
-            *self.shared.failure.lock() = None;
-            return self.discard();
+    /// Starts to maintain exactly the configured indexes. Without any, the tree is removed.
+    fn apply_configuration(&mut self) -> Result<(), IndexError> {
+        let dir = match &self.dir {
+            Some(dir) if !self.configured.is_empty() => dir,
+            Some(_) | None => {
+                *self.shared.failure.lock() = None;
+                return self.discard();
+            }
         };
+
         if self.shared.tree.read().is_none() {
             let tree = FjallIndex::create(dir)?;
             *self.shared.tree.write() = Some(tree);
         }
+
         let built: Built = self
-            .wanted
+            .configured
             .iter()
             .map(|index| (index.id(), (index.clone(), self.shared.built(index))))
             .collect();
         if built == *self.shared.built.lock() {
             return Ok(());
         }
+
         self.publish(built);
         self.write_list()
     }
@@ -409,10 +418,13 @@ impl Indexer {
             .as_bytes()
             .to_vec();
         let from = match self.cursor.take() {
-            Some((of, last)) if of == id && last.starts_with(&start) => [last, vec![0]].concat(),
+            Some((cursor_id, last)) if cursor_id == id && last.starts_with(&start) => {
+                [last, vec![0]].concat()
+            }
             Some(_) | None => start,
         };
-        let mut rows = Rows::new();
+
+        let mut rows = RowChanges::new();
         let mut count = 0;
         let mut bytes = 0;
         let mut last = None;
@@ -430,11 +442,13 @@ impl Indexer {
                     index
                         .positions(key.user_key(), &object)
                         .iter()
-                        .map(|it| (row(id, it), Some([partition.0]))),
+                        .map(|position| (row(id, position), Some([partition.0]))),
                 );
-                (count, bytes) = (count + 1, bytes + sealed.len());
-                last =
-                    (count.max(rows.len()) >= STEP || bytes >= STEP_BYTES).then(|| stored.to_vec());
+
+                count += 1;
+                bytes += sealed.len();
+                last = (count.max(rows.len()) >= STEP_ITEMS || bytes >= STEP_BYTES)
+                    .then(|| stored.to_vec());
                 if last.is_some() {
                     ControlFlow::Break(())
                 } else {
@@ -442,7 +456,9 @@ impl Indexer {
                 }
             },
         );
+
         self.write(&rows)?;
+
         if scanned.is_err() || !is_readable {
             self.skipped.insert((id, partition));
             self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
@@ -461,6 +477,7 @@ impl Indexer {
                 *self.shared.failure.lock() = None;
             }
             drop(all);
+
             // The list has all indexes of the cluster, so it is not written for each partition.
             if is_built || partition.0 % 32 == 31 {
                 self.write_list()?;
@@ -474,25 +491,29 @@ impl Indexer {
         let Some(from) = self.sweep_from.take() else {
             return Ok(());
         };
-        let mut rows = Rows::new();
+
+        let mut rows = RowChanges::new();
         let mut next = None;
         let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
         let mut visit = |key: &[u8], _: &[u8]| {
             let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
-            if kept.contains(&id) || rows.len() >= STEP {
-                next = if kept.contains(&id) {
-                    id.checked_add(1).map(|id| row(id, &[]))
-                } else {
-                    Some(key.to_vec())
-                };
+            if kept.contains(&id) {
+                next = id.checked_add(1).map(|id| row(id, &[]));
                 return ControlFlow::Break(());
             }
+            if rows.len() >= STEP_ITEMS {
+                next = Some(key.to_vec());
+                return ControlFlow::Break(());
+            }
+
             rows.insert(key.to_vec(), None);
             ControlFlow::Continue(())
         };
+
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
             tree.scan(&from, &[u8::MAX; 4096], &mut visit)
         })?;
+
         self.sweep_from = next;
         self.write(&rows)
     }

@@ -71,7 +71,7 @@ impl Bench {
     }
 
     fn want(&self, fields: &[&str]) {
-        *self.indexer.shared.wanted.lock() =
+        *self.indexer.shared.configured.lock() =
             Some(fields.iter().map(|field| index_of(field)).collect());
     }
 

@@ -32,31 +32,30 @@ use ringfort_proto::kv::object::Object;
 const DIR: &str = "due";
 /// Sweeps read only a few blocks at the front of each partition, however large the tree is.
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
-/// So many bytes of new rows start a flush.
+/// A flush starts when this many bytes of rows are unflushed.
 const UNSEALED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a save waits for the flush that would spare it the rows.
+/// How long a save waits for a flush, after which it need not include the flushed rows.
 const FLUSH_WAIT: Duration = Duration::from_millis(250);
 /// Fewer bytes of rows are cheaper to save with the summaries than as a table.
 const FLUSH_BYTES_MIN: usize = 256 * 1024;
 
 /// Changes of the due index, in order. `true` adds a row.
 #[derive(Default)]
-pub(super) struct Rows(Vec<(DueRow, bool)>);
+pub(super) struct DueChanges(Vec<(DueRow, bool)>);
 
-impl Rows {
+impl DueChanges {
     pub(super) fn follow(&mut self, delta: &Delta) {
         let [old, new] =
             [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
         if old != new {
             self.0.extend(old.map(|row| (row, false)));
             self.0.extend(new.map(|row| (row, true)));
-        } else {
+        } else if let Some(row) = new
+            && row.second <= row.lane.due_until(WallTime::now().as_millis())
+        {
             // A purge may have just failed on this change, so the next sweep must see the row
             // again.
-            self.0.extend(
-                new.filter(|row| row.second <= row.lane.due_until(WallTime::now().as_millis()))
-                    .map(|row| (row, true)),
-            );
+            self.0.push((row, true));
         }
     }
 }
@@ -84,9 +83,9 @@ fn decode(lane: Lane, bytes: &[u8]) -> Option<DueRow> {
 /// The changes that the tree's tables may lack, in order. Applying them again is harmless.
 #[derive(Default)]
 struct Unflushed {
-    /// Each is a row and whether it is added, in postcard.
+    /// The changes in postcard encoding. Each is a row and whether it is added.
     bytes: Vec<u8>,
-    /// So many of the bytes are in sealed memtables.
+    /// The length of the prefix of `bytes` that is in sealed memtables.
     sealed: usize,
 }
 
@@ -165,8 +164,8 @@ impl DueIndex {
         }
     }
 
-    /// Takes [`Self::garbage_bytes`] and [`Self::unflushed`] as they were saved. Returns whether
-    /// the index is usable.
+    /// Opens the tree with the saved [`Self::garbage_bytes`] and [`Self::unflushed`]. Returns
+    /// whether the index is usable.
     pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
         // A tree that is younger than the saved summaries gets all its rows from the replay.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
@@ -196,14 +195,13 @@ impl DueIndex {
 
     /// The earliest second among the rows that were added since the last call.
     pub fn take_earliest(&self, partition: PartitionId, lane: Lane) -> Option<u64> {
-        Some(
-            self.earliest(partition, lane)?
-                .swap(u64::MAX, Ordering::AcqRel),
-        )
-        .filter(|second| *second < u64::MAX)
+        let second = self
+            .earliest(partition, lane)?
+            .swap(u64::MAX, Ordering::AcqRel);
+        (second < u64::MAX).then_some(second)
     }
 
-    pub(super) fn write(&self, Rows(rows): &Rows) -> Result<(), IndexError> {
+    pub(super) fn write(&self, DueChanges(rows): &DueChanges) -> Result<(), IndexError> {
         let tree = match (self.tree(), &self.dir) {
             (Some(tree), _) => tree,
             (None, Some(dir)) if !rows.is_empty() => {
@@ -219,7 +217,8 @@ impl DueIndex {
         }
         self.unflushed.lock().apply(&tree, &encoded)?;
 
-        // Only now, or a sweep could pass the place of a row before the row is there.
+        // This follows the write, or a sweep could pass the position of a row before the row
+        // exists.
         for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
             if let Some(earliest) = self.earliest(row.key.partition(), row.lane) {
                 earliest.fetch_min(row.second, Ordering::AcqRel);
@@ -262,11 +261,12 @@ impl DueIndex {
 
     /// Tries to shorten [`Self::unflushed`].
     pub(super) fn flush(&self) -> Result<(), IndexError> {
-        self.tree().map_or(Ok(()), |tree| {
-            self.unflushed
-                .lock()
-                .flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT)
-        })
+        let Some(tree) = self.tree() else {
+            return Ok(());
+        };
+        self.unflushed
+            .lock()
+            .flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT)
     }
 
     pub(super) fn unflushed(&self) -> Blob {
@@ -323,12 +323,11 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let summaries = &self.shared.summaries;
         let mut writer = summaries.writer.lock();
-        if !matches(
-            read_footprint(&self.shared.index, &row.key)?.and_then(|footprint| footprint.due),
-        ) {
+        let stored = read_footprint(&self.shared.index, &row.key)?;
+        if !matches(stored.and_then(|footprint| footprint.due)) {
             summaries.or_discard(
                 &mut writer,
-                summaries.due.write(&Rows(vec![(row.clone(), false)])),
+                summaries.due.write(&DueChanges(vec![(row.clone(), false)])),
             )?;
         }
         Ok(None)

@@ -1,4 +1,4 @@
-//! The file `summaries`. It lies in the directory of the index.
+//! Reads and writes the file `summaries` in the directory of the index.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +16,8 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::cluster::summary::Summary;
 
 const NAME: &str = "summaries";
-/// Also covers the rows of the due index. Any other version causes a rebuild.
+/// The format version, which also covers the rows of the due index. Any other version causes a
+/// rebuild.
 const VERSION: u8 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -41,8 +42,8 @@ impl Saved<'_> {
 }
 
 pub(super) struct SummaryFile {
-    /// It stays open, so that an outdated file can be removed durably while the process has no
-    /// descriptor left.
+    /// The directory stays open, so that an outdated file can be removed durably while the process
+    /// has no descriptor left.
     dir: Option<(PathBuf, fs::File)>,
 }
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::due::Rows;
-use super::{Delta, Summaries, Writer, footprint};
+use super::due::DueChanges;
+use super::{Delta, Summaries, SummaryWriter, footprint};
 use crate::disk::Disk;
 use crate::gaps::Gaps;
 use crate::index::{FrozenScan, Index, IndexError};
@@ -29,7 +29,7 @@ const PAGE_BYTES: u64 = 512 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Pass {
     pub began_ms: u64,
-    /// Empty between two passes.
+    /// The partitions that this pass has not checked yet. The set is empty between two passes.
     pub unchecked: Partitions,
     /// When the last full pass ended.
     pub completed_ms: Option<u64>,
@@ -47,7 +47,7 @@ pub(super) struct Scan {
     /// While a page is read: the changes ahead of the cursor that its snapshot lacks.
     #[serde(skip)]
     during_page: Option<Vec<Delta>>,
-    /// Whether it has passed over a damaged object.
+    /// Whether the scan has skipped a damaged object.
     #[serde(skip)]
     has_skipped: bool,
 }
@@ -77,11 +77,12 @@ impl Scan {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ScrubOutcome {
     Unfinished,
     Verified,
     Rebuilt,
-    /// Its gaps are narrowed. The summary is dropped, so that the next scan counts what is left.
+    /// The partition's gaps were narrowed. The summary is dropped, so that the next scan counts
+    /// what is left.
     Narrowed,
     /// The disk does not hold what was written. The summary is dropped, so that the next scan also
     /// restores the due index.
@@ -103,7 +104,8 @@ impl Summaries {
         self.published.read().pass
     }
 
-    /// Blocks.
+    /// Starts a pass over all partitions. Blocks while the index is written or the summaries are
+    /// saved.
     pub fn begin_pass(&self, now_ms: u64) {
         let _no_save_is_reading = self.writer.lock();
         let pass = &mut self.published.write().pass;
@@ -114,11 +116,9 @@ impl Summaries {
     /// The partitions that have no summary.
     pub fn missing(&self) -> Partitions {
         let mut missing = Partitions::ALL;
-        self.published
-            .read()
-            .summaries
-            .keys()
-            .for_each(|partition| missing.remove(*partition));
+        for partition in self.published.read().summaries.keys() {
+            missing.remove(*partition);
+        }
         missing
     }
 
@@ -144,14 +144,14 @@ impl Summaries {
 
     fn end_page(
         &self,
-        writer: &mut Writer,
+        writer: &mut SummaryWriter,
         page: Page,
         gaps: &Gaps,
         exists: &dyn Fn(BucketId) -> bool,
-    ) -> Result<Outcome, IndexError> {
-        // A write has met damage meanwhile, so the scan starts over.
+    ) -> Result<ScrubOutcome, IndexError> {
+        // A write found damage while the page was read, so the scan starts over.
         let Some(mut scan) = writer.scan.take() else {
-            return Ok(Outcome::Unfinished);
+            return Ok(ScrubOutcome::Unfinished);
         };
 
         let is_rebuild = self.read(scan.partition, |_| ()).is_none();
@@ -164,7 +164,7 @@ impl Summaries {
 
         scan.has_skipped |= !page.damaged.is_empty();
 
-        let mut rows = Rows::default();
+        let mut rows = DueChanges::default();
         for delta in page.objects.iter().chain(&changes) {
             delta.apply_to(&mut scan.summary);
             if is_rebuild {
@@ -180,7 +180,7 @@ impl Summaries {
             return self.end_scan(scan, gaps, exists);
         };
         writer.scan = Some(Scan { cursor, ..scan });
-        Ok(Outcome::Unfinished)
+        Ok(ScrubOutcome::Unfinished)
     }
 
     fn end_scan(
@@ -188,13 +188,14 @@ impl Summaries {
         scan: Scan,
         gaps: &Gaps,
         exists: &dyn Fn(BucketId) -> bool,
-    ) -> Result<Outcome, IndexError> {
+    ) -> Result<ScrubOutcome, IndexError> {
         let Scan {
             partition,
             summary,
             has_skipped,
             ..
         } = scan;
+
         if !gaps.unverified().contains(partition) {
             return Ok(self.compare(partition, summary, exists));
         }
@@ -203,28 +204,30 @@ impl Summaries {
             gaps.give_up_verifying([partition].into_iter().collect())?;
             return Ok(self.compare(partition, summary, exists));
         };
+
         gaps.verify(partition, &written, &summary)?;
         if written.agrees_with(&summary, |_| true) && !has_skipped {
             return Ok(self.compare(partition, summary, exists));
         }
 
         self.published.write().summaries.remove(&partition);
-        Ok(Outcome::Narrowed)
+        Ok(ScrubOutcome::Narrowed)
     }
 
+    /// Compares a newly computed summary with the kept one, and records the result in the pass.
     fn compare(
         &self,
         partition: PartitionId,
         summary: Summary,
         exists: &dyn Fn(BucketId) -> bool,
-    ) -> Outcome {
+    ) -> ScrubOutcome {
         let mut published = self.published.write();
         let outcome = match published.summaries.remove(&partition) {
-            None => Outcome::Rebuilt,
-            Some(kept) if kept.agrees_with(&summary, exists) => Outcome::Verified,
+            None => ScrubOutcome::Rebuilt,
+            Some(kept) if kept.agrees_with(&summary, exists) => ScrubOutcome::Verified,
             Some(_) => {
                 published.pass.mismatch = Some((partition, WallTime::now().as_millis()));
-                return Outcome::Mismatch;
+                return ScrubOutcome::Mismatch;
             }
         };
         published.summaries.insert(partition, summary);
@@ -245,11 +248,11 @@ impl<I: Index> Shared<I> {
         partition: PartitionId,
         exists: &dyn Fn(BucketId) -> bool,
         on_object: &mut dyn FnMut(&IndexKey, &[u8]),
-    ) -> Result<(Outcome, u64), IndexError> {
+    ) -> Result<(ScrubOutcome, u64), IndexError> {
         let (snapshot, from) = self.summaries.begin_page(&self.index, partition);
         let page = read_page(&snapshot, &from, &end_of_partition(partition), on_object);
 
-        // The summary stays, because it tells what a damaged table held.
+        // After an error the summary is kept, because it records what a damaged table held.
         let page = page.inspect_err(|error| {
             self.damage.note(partition, &error.clone().into());
             self.summaries.writer.lock().scan = None;
@@ -265,8 +268,9 @@ impl<I: Index> Shared<I> {
         if !newly_damaged.is_empty() {
             // The next call reads the page again.
             self.repair_objects(disk, &newly_damaged)?;
-            return Ok((Outcome::Unfinished, bytes));
+            return Ok((ScrubOutcome::Unfinished, bytes));
         }
+
         Ok((
             self.summaries
                 .end_page(&mut self.summaries.writer.lock(), page, &self.gaps, exists)?,
@@ -284,11 +288,12 @@ impl<I: Index> Shared<I> {
         self.gaps.give_up_verifying(self.summaries.missing())?;
 
         for partition in self.gaps.unverified().iter() {
-            while self
-                .scrub_page(disk, partition, &|_| true, &mut |_, _| ())?
-                .0
-                == Outcome::Unfinished
-            {}
+            loop {
+                let (outcome, _) = self.scrub_page(disk, partition, &|_| true, &mut |_, _| ())?;
+                if outcome != ScrubOutcome::Unfinished {
+                    break;
+                }
+            }
         }
         Ok(())
     }
@@ -302,7 +307,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self,
         partition: PartitionId,
         exists: &dyn Fn(BucketId) -> bool,
-    ) -> Result<(Outcome, u64), StoreError> {
+    ) -> Result<(ScrubOutcome, u64), StoreError> {
         let mut rows = self.shared.fields.begin_check(partition);
         let scrubbed = self
             .shared

@@ -11,7 +11,7 @@ use std::{fs, thread};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::saved::Saved;
-use super::scrub::{Outcome, Pass, Scan};
+use super::scrub::{Pass, Scan, ScrubOutcome};
 use crate::disk::FsDisk;
 use crate::index::{Change, Index};
 use crate::journal::recovery;
@@ -108,16 +108,16 @@ impl Rig {
             .iter()
             .for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
         let rig = Self::open(dir, true);
-        assert_eq!(rig.scrub(), Outcome::Rebuilt);
+        assert_eq!(rig.scrub(), ScrubOutcome::Rebuilt);
         rig.store.save_summaries().unwrap();
         rig
     }
 
-    fn open(dir: tempfile::TempDir, newborn: bool) -> Self {
+    fn open(dir: tempfile::TempDir, is_first_start: bool) -> Self {
         let owner = Owner {
             cluster: ClusterId(1),
             node: NodeId(1),
-            newborn,
+            is_first_start,
         };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         let (store, _) = open_dir(
@@ -140,7 +140,7 @@ impl Rig {
 
     /// Loses the memtables, as a kill does.
     fn crash(self) -> Self {
-        self.store.progress().hold_proofs(true);
+        self.store.progress().suspend_checkpoints(true);
         self.restart(|_| ())
     }
 
@@ -190,13 +190,13 @@ impl Rig {
             .unwrap();
     }
 
-    fn scrub_page(&self) -> Outcome {
+    fn scrub_page(&self) -> ScrubOutcome {
         self.store.scrub_page(PARTITION, &|_| true).unwrap().0
     }
 
-    fn scrub(&self) -> Outcome {
+    fn scrub(&self) -> ScrubOutcome {
         std::iter::repeat_with(|| self.scrub_page())
-            .find(|it| *it != Outcome::Unfinished)
+            .find(|it| *it != ScrubOutcome::Unfinished)
             .unwrap()
     }
 
@@ -251,7 +251,7 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                     .tree()
                     .iter()
                     .for_each(|it| it.settle(time::mono() + TIMEOUT).unwrap()),
-                _ => assert_ne!(rig.scrub_page(), Outcome::Mismatch),
+                _ => assert_ne!(rig.scrub_page(), ScrubOutcome::Mismatch),
             }
             assert_eq!(rig.matches_a_scan(), Some(true), "seed {seed}, step {step}");
         }
@@ -278,7 +278,7 @@ fn writes_during_a_rebuild_or_a_check_are_counted_once() {
             summaries.invalidate(&mut summaries.writer.lock(), PARTITION);
             assert_eq!(
                 [rig.scrub(), rig.scrub()],
-                [Outcome::Rebuilt, Outcome::Verified]
+                [ScrubOutcome::Rebuilt, ScrubOutcome::Verified]
             );
         }
     });
@@ -306,7 +306,7 @@ fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
 
     assert_eq!(
         [rig.scrub(), rig.scrub()],
-        [Outcome::Mismatch, Outcome::Rebuilt]
+        [ScrubOutcome::Mismatch, ScrubOutcome::Rebuilt]
     );
     assert_eq!(rig.matches_a_scan(), Some(true));
     assert_eq!(rig.store.summaries().pass().mismatch.unwrap().0, PARTITION);
@@ -354,12 +354,12 @@ fn the_scrub_resumes_at_its_cursor_after_a_restart() {
     rig.catch_up();
     let pages = |rig: &Rig| {
         (1..99)
-            .find(|_| rig.scrub_page() == Outcome::Verified)
+            .find(|_| rig.scrub_page() == ScrubOutcome::Verified)
             .unwrap()
     };
     let all = pages(&rig);
 
-    assert_eq!(rig.scrub_page(), Outcome::Unfinished);
+    assert_eq!(rig.scrub_page(), ScrubOutcome::Unfinished);
     let rig = rig.restart(|_| ());
     assert_eq!(pages(&rig), all - 1);
     rig.store.close();
@@ -384,7 +384,7 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                 let owner = Owner {
                     cluster: ClusterId(1),
                     node: NodeId(1),
-                    newborn: false,
+                    is_first_start: false,
                 };
                 JournalRepair::plan(&journal, &index)
                     .unwrap()
@@ -407,7 +407,7 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
 
         assert_eq!(
             (rig.matches_a_scan(), rig.scrub()),
-            (None, Outcome::Rebuilt),
+            (None, ScrubOutcome::Rebuilt),
             "fault {fault}"
         );
         assert_eq!(rig.matches_a_scan(), Some(true), "fault {fault}");

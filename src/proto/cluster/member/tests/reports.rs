@@ -49,7 +49,9 @@ fn what_a_node_says_of_itself_reaches_everybody() {
         ..digests_and_clock
     };
     let told_ms = world.now;
-    world.on(NodeId(4), |member, now| member.tell(news.clone(), now));
+    world.on(NodeId(4), |member, now| {
+        member.set_report(news.clone(), now)
+    });
     let told = |news: News| {
         move |world: &World| {
             let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
@@ -81,7 +83,7 @@ fn what_a_node_says_of_itself_reaches_everybody() {
         ..news
     };
     world.on(NodeId(4), |member, now| {
-        member.tell(
+        member.set_report(
             News {
                 wall_ms: wall_ms + now - told_ms,
                 ..later.clone()
@@ -105,7 +107,7 @@ fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
             wall_ms: EPOCH_MS + offset_ms + now,
             ..News::default()
         };
-        world.on(NodeId(3), |member, now| member.tell(news(now), now));
+        world.on(NodeId(3), |member, now| member.set_report(news(now), now));
         world.sent > sent
     };
     let seen = |world: &World| {

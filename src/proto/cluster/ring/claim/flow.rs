@@ -1,6 +1,6 @@
-//! A flow of least cost through a small graph: successive shortest paths with potentials, as many
-//! paths as there are of one length at a time. Costs are not negative; ties go to what was added
-//! first.
+//! Computes a flow of least cost through a small graph, by successive shortest paths with
+//! potentials. All paths of one length are filled together. Costs must not be negative, and ties go
+//! to the edge that was added first.
 //!
 //! Source: Ahuja, Magnanti, Orlin, Network Flows (1993) §9.7 and §9.8.
 #![expect(
@@ -21,7 +21,8 @@ pub(super) struct Flow {
 
 struct Edge {
     to: usize,
-    left: usize,
+    /// The units that the edge can still carry.
+    capacity: usize,
     cost: i64,
 }
 
@@ -31,17 +32,13 @@ impl Flow {
         self.leaving.len() - 1
     }
 
-    pub(super) fn edge(&mut self, from: usize, to: usize, room: usize, cost: u64) -> usize {
+    pub(super) fn edge(&mut self, from: usize, to: usize, capacity: usize, cost: u64) -> usize {
         let edge = self.edges.len();
         let cost = i64::try_from(cost).unwrap_or(i64::MAX);
-        self.edges.push(Edge {
-            to,
-            left: room,
-            cost,
-        });
+        self.edges.push(Edge { to, capacity, cost });
         self.edges.push(Edge {
             to: from,
-            left: 0,
+            capacity: 0,
             cost: -cost,
         });
         self.leaving[from].push(edge);
@@ -54,82 +51,91 @@ impl Flow {
     pub(super) fn push(&mut self, path: &[usize]) {
         if path
             .iter()
-            .all(|&edge| self.edges[edge].left > 0 && self.edges[edge].cost == 0)
+            .all(|&edge| self.edges[edge].capacity > 0 && self.edges[edge].cost == 0)
         {
-            path.iter().for_each(|&edge| self.send(edge));
+            for &edge in path {
+                self.send(edge);
+            }
         }
     }
 
     fn send(&mut self, edge: usize) {
-        self.edges[edge].left -= 1;
-        self.edges[edge ^ 1].left += 1;
+        self.edges[edge].capacity -= 1;
+        self.edges[edge ^ 1].capacity += 1;
     }
 
     pub(super) fn is_full(&self, edge: usize) -> bool {
-        self.edges[edge].left == 0
+        self.edges[edge].capacity == 0
     }
 
     /// Sends as much as there is room for, at the least cost.
     pub(super) fn run(&mut self, source: usize, sink: usize) {
         let mut potentials = vec![0; self.leaving.len()];
-        while self.measure(source, sink, &mut potentials) {
+        while self.update_potentials(source, sink, &mut potentials) {
             while let Some(path) = self.path(source, sink, &potentials) {
-                path.iter().for_each(|&edge| self.send(edge));
+                for edge in path {
+                    self.send(edge);
+                }
             }
         }
     }
 
-    fn reduced(&self, from: usize, edge: &Edge, potentials: &[i64]) -> i64 {
+    fn reduced_cost(&self, from: usize, edge: &Edge, potentials: &[i64]) -> i64 {
         edge.cost + potentials[from] - potentials[edge.to]
     }
 
     /// Raises the potentials by the distances from the source. Returns whether the sink is
     /// reachable.
-    fn measure(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
+    fn update_potentials(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
         let mut distances = vec![i64::MAX; self.leaving.len()];
         distances[source] = 0;
         let mut queue = BinaryHeap::from([Reverse((0, source))]);
+
         while let Some(Reverse((distance, vertex))) = queue.pop() {
             if distance > distances[vertex] {
                 continue;
             }
             for &edge in &self.leaving[vertex] {
                 let edge = &self.edges[edge];
-                let farther = distance.saturating_add(self.reduced(vertex, edge, potentials));
-                if edge.left > 0 && farther < distances[edge.to] {
-                    distances[edge.to] = farther;
-                    queue.push(Reverse((farther, edge.to)));
+                let new_distance =
+                    distance.saturating_add(self.reduced_cost(vertex, edge, potentials));
+                if edge.capacity > 0 && new_distance < distances[edge.to] {
+                    distances[edge.to] = new_distance;
+                    queue.push(Reverse((new_distance, edge.to)));
                 }
             }
         }
-        let farthest = distances[sink];
-        if farthest == i64::MAX {
+
+        let sink_distance = distances[sink];
+        if sink_distance == i64::MAX {
             return false;
         }
+
         for (potential, distance) in potentials.iter_mut().zip(distances) {
-            *potential += distance.min(farthest);
+            *potential += distance.min(sink_distance);
         }
         true
     }
 
-    /// Finds a shortest path.
+    /// Returns the edges of a shortest path with free capacity, from the sink back to the source.
     fn path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
-        let mut came_by = vec![None; self.leaving.len()];
-        let mut open = vec![source];
-        while let Some(vertex) = open.pop() {
+        let mut entered_by = vec![None; self.leaving.len()];
+        let mut stack = vec![source];
+        while let Some(vertex) = stack.pop() {
             for &number in self.leaving[vertex].iter().rev() {
                 let edge = &self.edges[number];
-                let is_new = edge.to != source && came_by[edge.to].is_none();
-                if is_new && edge.left > 0 && self.reduced(vertex, edge, potentials) == 0 {
-                    came_by[edge.to] = Some(number);
-                    open.push(edge.to);
+                let is_new = edge.to != source && entered_by[edge.to].is_none();
+                if is_new && edge.capacity > 0 && self.reduced_cost(vertex, edge, potentials) == 0 {
+                    entered_by[edge.to] = Some(number);
+                    stack.push(edge.to);
                 }
             }
         }
+
         let mut path = Vec::new();
         let mut at = sink;
         while at != source {
-            let edge = came_by[at]?;
+            let edge = entered_by[at]?;
             path.push(edge);
             at = self.edges[edge ^ 1].to;
         }

@@ -43,12 +43,12 @@ impl Shares {
     /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the
     /// zones' sizes allow.
     fn bounds(&self, len: usize) -> Vec<(usize, usize)> {
-        let holds =
-            |most: usize| self.sizes.iter().map(|size| most.min(*size)).sum::<usize>() >= len;
-        let most = (1..len).find(|&most| holds(most)).unwrap_or(len);
+        let has_room =
+            |max: usize| self.sizes.iter().map(|size| max.min(*size)).sum::<usize>() >= len;
+        let max = (1..len).find(|&max| has_room(max)).unwrap_or(len);
         self.sizes
             .iter()
-            .map(|&size| (size.min(most.saturating_sub(1)), size.min(most)))
+            .map(|&size| (size.min(max.saturating_sub(1)), size.min(max)))
             .collect()
     }
 
@@ -56,7 +56,7 @@ impl Shares {
     /// is enough. Single positions fill the zones level by level, and when three are taken at once,
     /// two zones that may have two each get at least one.
     pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
-        let has = |zone| {
+        let count = |zone| {
             owners
                 .iter()
                 .filter(|&&owner| self.zone(owner) == zone)
@@ -65,7 +65,7 @@ impl Shares {
         self.bounds(len)
             .into_iter()
             .enumerate()
-            .map(|(zone, (_, most))| most.saturating_sub(has(zone)))
+            .map(|(zone, (_, max))| max.saturating_sub(count(zone)))
             .collect()
     }
 
@@ -75,55 +75,56 @@ impl Shares {
     }
 
     /// Like [`Self::of`], with a limit for each node.
-    pub(super) fn within(&self, len: usize, most: &[usize]) -> Vec<usize> {
+    pub(super) fn within(&self, len: usize, max: &[usize]) -> Vec<usize> {
         let bounds = self.bounds(len);
         let mut zones = vec![0; bounds.len()];
         let mut seats = vec![0; self.members.len()];
+
         for left in (1..=len * PARTITIONS).rev() {
             let owed = |zone: usize| {
-                let (least, _) = bounds.get(zone).copied().unwrap_or_default();
-                (least * PARTITIONS).saturating_sub(zones.get(zone).copied().unwrap_or_default())
+                let (min, _) = bounds.get(zone).copied().unwrap_or_default();
+                (min * PARTITIONS).saturating_sub(zones.get(zone).copied().unwrap_or_default())
             };
             // All remaining seats are owed to zones below their minimum.
             let owed_only = (0..zones.len()).map(owed).sum::<usize>() >= left;
-            let may = |node: usize, zone: usize| {
+            let may_take_seat = |node: usize, zone: usize| {
                 let (_, limit) = bounds.get(zone).copied().unwrap_or_default();
-                zones.get(zone).is_some_and(|has| *has < limit * PARTITIONS)
-                    && seats.get(node) < most.get(node)
+                zones
+                    .get(zone)
+                    .is_some_and(|count| *count < limit * PARTITIONS)
+                    && seats.get(node) < max.get(node)
                     && (!owed_only || owed(zone) > 0)
             };
+
             let all = self.members.iter().zip(&seats).enumerate();
             let next = all
-                .filter(|(node, (member, _))| may(*node, member.zone))
+                .filter(|(node, (member, _))| may_take_seat(*node, member.zone))
                 .max_by(|(a, left), (b, right)| {
                     // The first node wins a tie, regardless of the other nodes.
-                    deserves(*left, *right).then(b.cmp(a))
+                    compare_quotients(*left, *right).then(b.cmp(a))
                 });
             let Some((node, (member, _))) = next else {
                 break;
             };
+
             let zone = member.zone;
-            zones
-                .iter_mut()
-                .skip(zone)
-                .take(1)
-                .for_each(|has| *has += 1);
-            seats
-                .iter_mut()
-                .skip(node)
-                .take(1)
-                .for_each(|has| *has += 1);
+            if let Some(count) = zones.get_mut(zone) {
+                *count += 1;
+            }
+            if let Some(count) = seats.get_mut(node) {
+                *count += 1;
+            }
         }
         seats
     }
 }
 
-/// Webster's quotient: the weight divided by the seats plus one half.
-fn deserves((a, has): (&Member, &usize), (b, other): (&Member, &usize)) -> Ordering {
-    let seats = |has: usize| u64::try_from(2 * has + 1).unwrap_or(u64::MAX);
+/// Compares two nodes by Webster's quotient, weight / (seats + 1/2), without a division.
+fn compare_quotients((a, a_seats): (&Member, &usize), (b, b_seats): (&Member, &usize)) -> Ordering {
+    let divisor = |seats: usize| u64::try_from(2 * seats + 1).unwrap_or(u64::MAX);
     a.weight
-        .saturating_mul(seats(*other))
-        .cmp(&b.weight.saturating_mul(seats(*has)))
+        .saturating_mul(divisor(*b_seats))
+        .cmp(&b.weight.saturating_mul(divisor(*a_seats)))
 }
 
 #[cfg(test)]

@@ -241,7 +241,7 @@ impl World {
             states(&self.state)
         );
         assert!(self.state.gone.is_empty() && self.state.layout.leaving.is_empty());
-        assert_eq!(self.state.layout.nodes, self.state.wanted());
+        assert_eq!(self.state.layout.nodes, self.state.target_candidates());
         let joined = |(node, member): (&NodeId, &crate::control::members::Member)| {
             member.state != Joining || !self.state.layout.nodes.contains_key(node)
         };
