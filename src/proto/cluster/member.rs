@@ -24,7 +24,7 @@ use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
 use crate::cluster::member::view::{Link, PeerState, Status, ViewInputs};
-use crate::cluster::time::filter_report;
+use crate::cluster::time::ReportFilter;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
@@ -97,6 +97,7 @@ struct Peer {
     last_message_ms: Option<u64>,
     /// The start number in that message.
     reported_start: Option<u64>,
+    clock: ReportFilter,
     link: Link,
     /// When the next announcement to the peer is due, and the backoff after that one.
     next_announce_ms: u64,
@@ -210,6 +211,7 @@ impl Membership {
                 record: None,
                 last_message_ms: None,
                 reported_start: None,
+                clock: ReportFilter::default(),
                 link,
                 next_announce_ms,
                 announce_backoff_ms,
@@ -259,9 +261,10 @@ impl Membership {
             |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(is_newer) {
             let goodbye_start = record.goodbye.is_some().then_some(record.start);
-            if let Some(expected_ms) = peer.seen.wall_ms(now_ms) {
-                record.news.wall_ms = filter_report(expected_ms, record.news.wall_ms);
-            }
+            let expected_ms = peer.seen.wall_ms(now_ms);
+            record.news.wall_ms = peer
+                .clock
+                .estimate(expected_ms, record.news.wall_ms, now_ms);
             peer.record = Some((record, now_ms));
             if let Some(start) = goodbye_start {
                 self.handle_goodbye(from, start);
@@ -406,8 +409,11 @@ impl Membership {
 
         let old = &self.record.news;
         let has_clock_stepped = old.wall_ms.abs_diff(news.wall_ms) > CLOCK_ROUNDING_MS;
-        let is_urgent =
-            has_clock_stepped || (old.serving, &old.release) != (news.serving, &news.release);
+        // Peers take over the work of a node whose alarms say that it is impaired.
+        let is_urgent = has_clock_stepped
+            || old.serving != news.serving
+            || old.release != news.release
+            || old.alarms != news.alarms;
         self.record.news = news;
         self.record.seq += 1;
 

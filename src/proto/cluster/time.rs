@@ -21,13 +21,52 @@ const STAMP_TOLERANCE_MS: u64 = 2;
 /// How far one report may turn a peer's clock back, if a delay can explain the difference.
 const REPORT_STEP_BACK_MS: u64 = 10;
 
-/// Estimates a peer's clock after a new report. A delay only ever makes a report too low, so the
-/// higher estimate is the better one.
-pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
-    if expected_ms.saturating_sub(reported_ms) > REPORT_LAG_MS {
-        return reported_ms;
+/// Two reports that are behind by amounts this close may show the same step of a clock.
+const SAME_STEP_MS: u64 = 100;
+
+/// Tells a step of a peer's clock from a report that was delayed, as by a freeze of either node.
+/// Taking a delay for a step would stamp new versions in the past, below acknowledged ones.
+#[derive(Debug, Default)]
+pub struct ReportFilter {
+    /// The clock in the previous report.
+    previous_ms: u64,
+    /// How far the latest reports were behind the estimate, and when the first of them arrived.
+    behind: Option<(u64, u64)>,
+}
+
+impl ReportFilter {
+    /// Estimates the peer's clock after a report. `expected_ms` is the estimate before it, and
+    /// `now_ms` is steady time.
+    pub fn estimate(&mut self, expected_ms: Option<u64>, reported_ms: u64, now_ms: u64) -> u64 {
+        let previous_ms = std::mem::replace(&mut self.previous_ms, reported_ms);
+        let earlier = self.behind.take();
+        let Some(expected_ms) = expected_ms else {
+            return reported_ms;
+        };
+
+        // A delay only ever makes a report too low, so the higher estimate is the better one.
+        let behind_ms = expected_ms.saturating_sub(reported_ms);
+        if behind_ms <= REPORT_LAG_MS {
+            return reported_ms.max(expected_ms.saturating_sub(REPORT_STEP_BACK_MS));
+        }
+
+        // Reports arrive in order, so no delay explains one that is below its predecessor.
+        if reported_ms < previous_ms {
+            return reported_ms;
+        }
+
+        // A backlog arrives all at once, whereas a step persists.
+        match earlier {
+            Some((earlier_ms, since_ms)) if earlier_ms.abs_diff(behind_ms) <= SAME_STEP_MS => {
+                if now_ms.saturating_sub(since_ms) >= REPORT_LAG_MS {
+                    return reported_ms;
+                }
+                self.behind = earlier;
+            }
+            Some(_) | None => self.behind = Some((behind_ms, now_ms)),
+        }
+        expected_ms
     }
-    reported_ms.max(expected_ms.saturating_sub(REPORT_STEP_BACK_MS))
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -165,12 +204,44 @@ mod tests {
         );
     }
 
+    /// The errors of the estimates for reports that arrive at these times, and are so far behind.
+    fn errors_ms<const N: usize>(reports: [(u64, i64); N]) -> [i64; N] {
+        const EPOCH_MS: u64 = 1_700_000_000_000;
+        let mut filter = super::ReportFilter::default();
+        filter.estimate(None, EPOCH_MS, 0);
+
+        let mut error_ms = 0;
+        reports.map(|(now_ms, behind_ms)| {
+            let true_ms = EPOCH_MS + now_ms;
+            let expected_ms = true_ms.saturating_add_signed(error_ms);
+            let reported_ms = true_ms.saturating_add_signed(-behind_ms);
+            let estimate_ms = filter.estimate(Some(expected_ms), reported_ms, now_ms);
+            error_ms = estimate_ms.cast_signed() - true_ms.cast_signed();
+            error_ms
+        })
+    }
+
     #[test]
     fn a_late_report_hardly_moves_a_clock_and_a_jump_does() {
-        let after = |reported_ms| super::filter_report(50_000, reported_ms);
-        assert_eq!(
-            [50_700, 49_995, 49_200, 40_000].map(after),
-            [50_700, 49_995, 49_990, 40_000]
-        );
+        let after = |behind_ms| errors_ms([(5000, behind_ms)])[0];
+        assert_eq!([-700, 5, 800, 10_000].map(after), [700, -5, -10, -10_000]);
+    }
+
+    #[test]
+    fn the_backlog_of_a_freeze_moves_no_clock() {
+        let reports = [
+            (5000, 3000),
+            (5001, 2950),
+            (5002, 1500),
+            (5400, 0),
+            (20_000, 3000),
+        ];
+        assert_eq!(errors_ms(reports), [0; 5]);
+    }
+
+    #[test]
+    fn a_small_step_back_counts_once_it_has_persisted() {
+        let reports = [(5000, 3000), (5200, 3000), (10_000, 3000)];
+        assert_eq!(errors_ms(reports), [0, 0, -3000]);
     }
 }

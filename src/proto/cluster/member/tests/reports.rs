@@ -131,3 +131,19 @@ fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
     }
     assert!(report(&mut world, 20, 60_000), "a step");
 }
+
+#[test]
+fn a_change_of_alarms_is_sent_at_once() {
+    let mut world = World::new(3, 5);
+    world.until(20_000, World::all_up);
+
+    let sent = world.sent;
+    let news = News {
+        alarms: News::default().alarms.impaired(),
+        ..News::default()
+    };
+    world.on(NodeId(3), |member, now| {
+        member.set_report(news.clone(), now)
+    });
+    assert_eq!(world.sent, sent + 2);
+}
