@@ -45,7 +45,7 @@ pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
 pub struct Cursor {
     from_ms: u64,
     swept_ms: u64,
-    searched_ms: Option<u64>,
+    searched_ms: u64,
     /// The times before and after the clock last jumped forward.
     jump_ms: Option<(u64, u64)>,
 }
@@ -58,9 +58,9 @@ impl Cursor {
         }
 
         // A row that was written just before a jump is long overdue when it reaches the index.
-        if let Some(before_ms) = self.searched_ms.replace(now_ms)
-            && now_ms >= before_ms + SWEEP_EVERY_MS
-        {
+        // The first search may follow a jump too.
+        let before_ms = std::mem::replace(&mut self.searched_ms, now_ms);
+        if now_ms >= before_ms + SWEEP_EVERY_MS {
             self.jump_ms = Some((before_ms, now_ms));
         }
         if let Some((before_ms, after_ms)) = self.jump_ms
@@ -86,7 +86,7 @@ mod tests {
         let mut cursor = super::Cursor::default();
         let starts = [100, 101, 130, 110, 160, 9_000, 161, 162]
             .map(|now| cursor.advance(now * 1000).start() / 1000);
-        assert_eq!(starts, [0, 95, 96, 105, 0, 0, 0, 156]);
+        assert_eq!(starts, [0, 0, 96, 105, 0, 0, 0, 156]);
         cursor.rewind_to(7);
         assert_eq!(cursor.advance(163_000), 7..=163_000);
     }
