@@ -261,20 +261,29 @@ impl Series {
     /// Whether a device or program has sent a request that is invalid, or beyond its rights or
     /// limits.
     pub fn is_client_error(&self) -> bool {
+        self.has_client_error_code() && self.is_request()
+    }
+
+    /// Whether the series counts invalid requests of operators, such as mistyped commands. Their
+    /// series have no token.
+    pub fn is_operator_error(&self) -> bool {
+        self.has_client_error_code() && self.is_refusal() && self.token.is_empty()
+    }
+
+    fn has_client_error_code(&self) -> bool {
+        const FAMILIES: [&str; 3] = ["bad_", "no_such_", "too_many_"];
+        const CODES: [&str; 5] = [
+            "unauthorized",
+            "forbidden",
+            "not_found",
+            "too_large",
+            "too_deep",
+        ];
+
         let code = self.result.as_str();
-        let is_4xx = ["bad_", "no_such_", "too_many_"]
-            .iter()
-            .any(|family| code.starts_with(family))
+        FAMILIES.iter().any(|family| code.starts_with(family))
             || code.ends_with("_used_up")
-            || [
-                "unauthorized",
-                "forbidden",
-                "not_found",
-                "too_large",
-                "too_deep",
-            ]
-            .contains(&code);
-        is_4xx && self.is_request()
+            || CODES.contains(&code)
     }
 
     /// Whether the result comes from the state of the machines, and from nothing that a user has

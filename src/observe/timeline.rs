@@ -372,7 +372,9 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
         return true;
     };
     let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
-    let effect_ms = linked.get(effect_at).map_or(0, |link| link.entry.at_ms());
+    let effect = linked.get(effect_at).map(|link| &link.entry);
+    let effect_ms = effect.map_or(0, Entry::at_ms);
+    let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
     // An effect that is seen just after its cause ended may have begun earlier.
     let long_ago = |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_OVER_MS;
     let mut ends = between
@@ -396,6 +398,10 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
                 end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
             cleared || restarted
         }),
+        // A node that restarts sees its peers come up again, long after their own start.
+        Some(Kind::NodeStarted) if is_arrival => {
+            ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
+        }
         Some(_) | None => false,
     }
 }

@@ -468,7 +468,9 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
         calls(&|it| it.is_client_error() && it.is_failure())
             > WIDESPREAD_SHARE * calls(&Series::is_request)
     };
-    if trend.change == FAILS && trend.series.is_client_error() && !is_widespread() {
+    let is_clients_fault =
+        || trend.series.is_operator_error() || (trend.series.is_client_error() && !is_widespread());
+    if trend.change == FAILS && is_clients_fault() {
         return Impact::ClientRefused;
     }
 

@@ -599,3 +599,13 @@ fn who_only_was_in_doubt_answers_again_for_no_older_reason() {
     let let_in = link(vec![past[0].clone(), past[2].clone()]);
     assert_eq!(let_in[1].cause.as_deref(), Some("1.1.5-member_joined-3"));
 }
+
+#[test]
+fn an_earlier_start_is_not_why_a_restarted_peer_sees_a_machine_up() {
+    let entries = vec![
+        entry(1, 10, Kind::NodeStarted, 1),
+        entry(2, 20, Kind::MemberUp, 1),
+        entry(2, 240_000, Kind::MemberUp, 1),
+    ];
+    assert_eq!(chain(&link(entries)), ["member_up"]);
+}

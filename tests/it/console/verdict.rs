@@ -9,6 +9,7 @@ use crate::support::cluster::{Cluster, kill};
 use crate::support::console::Browser;
 use crate::support::html_forms::links;
 use crate::support::metrics::metric;
+use crate::support::timing::{TIMEOUT, eventually_within};
 use crate::support::{Node, call, client, eventually, faults};
 
 #[tokio::test]
@@ -164,4 +165,23 @@ async fn the_timeline_finds_an_entry_below_the_newest_page() {
             .await
             .contains("needle")
     );
+}
+
+#[tokio::test]
+async fn mistyped_commands_are_no_failure_of_background_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+
+    let verdict = eventually_within(3 * TIMEOUT, "the cause", async || {
+        assert_eq!(
+            call(&owner, "GET", "/v1/devices?within=5m", &[], "")
+                .await
+                .status,
+            400
+        );
+        Some(get(&owner, "verdict").await).filter(|verdict| verdict["causes"] != json!([]))
+    })
+    .await;
+    assert_eq!(verdict["state"], "notice", "{verdict}");
 }
