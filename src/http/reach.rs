@@ -124,13 +124,15 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         return Ok(());
     };
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    let holds_objects = || match node.app.package() {
-        Some(package) => package
-            .manifest
-            .object_buckets()
-            .any(|bucket| bucket == name),
-        // Until this node has loaded the app, only the indexes show it.
-        None => state.current_app().is_ok() && has_index(ALARMS_INDEX) && has_index(due::FIELD),
+    // The indexes also show it before this node has loaded the app, and after the app's removal.
+    let holds_objects = || {
+        let is_declared = node.app.package().is_some_and(|package| {
+            package
+                .manifest
+                .object_buckets()
+                .any(|bucket| bucket == name)
+        });
+        is_declared || (has_index(ALARMS_INDEX) && has_index(due::FIELD))
     };
 
     let why = match (need, bucket.definition.kind) {

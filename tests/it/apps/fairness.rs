@@ -148,6 +148,23 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
             .status,
         200
     );
+
+    // The rows keep their results after the app is gone.
+    call(
+        &owner,
+        "PUT",
+        "/v1/buckets/meters/indexes/alarms",
+        &[],
+        r#"{"field":"/alarms"}"#,
+    )
+    .await;
+    assert_eq!(call(&owner, "DELETE", "/v1/app", &[], "").await.status, 204);
+    assert_eq!(
+        call(&shared, "GET", "/v1/kv/meters/report", &[], "")
+            .await
+            .status,
+        403
+    );
 }
 
 #[tokio::test]
