@@ -8,7 +8,13 @@ pub struct Phrase(String);
 
 impl Phrase {
     pub fn new(typed: &str) -> Self {
-        Self(fold(typed).trim().to_owned())
+        // Pages add a full stop to the stored sentence.
+        let folded = fold(typed);
+        let phrase = folded.trim();
+        match phrase.strip_suffix('.') {
+            Some(sentence) if sentence.contains(' ') => Self(sentence.to_owned()),
+            _ => Self(phrase.to_owned()),
+        }
     }
 
     /// An empty phrase is in every text.
@@ -53,6 +59,7 @@ mod tests {
             ("Lefe\u{300}vre", "LEFÈVRE"),
             ("strasse", "Hauptstraße"),
             ("machine n2 is", "machine `n2`\n is down"),
+            ("Machine n3 started.", "machine `n3` started"),
             (" ", "anything"),
         ] {
             assert!(Phrase::new(typed).is_in(text), "{typed} in {text}");

@@ -35,7 +35,7 @@ pub enum QueueCommand {
     },
     #[command(flatten)]
     Manage(manage::ManageCommand),
-    /// List the jobs that are not dead, those that must wait longest first
+    /// List the jobs that are not dead, those in a back-off first
     Waiting {
         /// The queue
         queue: String,

@@ -19,6 +19,7 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::documents::LATE_MS_MAX;
 use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
 use ringfort_runtime::error::NodeError;
@@ -169,10 +170,7 @@ impl Editor {
             .map_err(Problem::from)
             .map_err(|problem| match problem.status {
                 StatusCode::PRECONDITION_FAILED => {
-                    let detail = format!(
-                        "{}; nothing was saved; save again to replace that change",
-                        problem.detail
-                    );
+                    let detail = format!("{}; save again to replace that change", problem.detail);
                     Problem { detail, ..problem }.in_field("text")
                 }
                 _ => problem,
@@ -180,11 +178,17 @@ impl Editor {
     }
 }
 
-fn terms(form: &Form, based_on: Option<u64>) -> Result<Terms, Problem> {
-    Ok(Terms {
-        from_ms: form.period("from")?.map(|from| from.first_ms),
-        based_on,
-    })
+fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<Terms, Problem> {
+    let from_ms = form.period("from")?.map(|from| from.first_ms);
+
+    // The leader checks this too, but its refusal names no field on other machines.
+    if from_ms.is_some_and(|from_ms| from_ms.saturating_add(LATE_MS_MAX) < node.cluster.time_ms()) {
+        return Err(form::invalid(
+            "from",
+            "this time is in the past, and history does not change",
+        ));
+    }
+    Ok(Terms { from_ms, based_on })
 }
 
 fn see_version(name: &str, (number, is_new): (u64, bool)) -> Response {
@@ -211,7 +215,7 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
 pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").trim();
     match Editor::of(&form, name)
-        .save(&node, &visit, terms(&form, Some(0))?)
+        .save(&node, &visit, terms(&node, &form, Some(0))?)
         .await
     {
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
@@ -496,7 +500,9 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     }
 
     // The new version comes first, so that a refusal of it changes nothing.
-    let (number, is_new) = editor.save(&node, &visit, terms(&form, based_on)?).await?;
+    let (number, is_new) = editor
+        .save(&node, &visit, terms(&node, &form, based_on)?)
+        .await?;
     let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
         return Ok(see_version(&name, (number, is_new)));
     };

@@ -19,7 +19,9 @@ use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::plan::{Margins, PlansView};
 use ringfort_cluster::ring::is_among;
-use ringfort_cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
+use ringfort_cluster::ring::{
+    HealthCounts, ListView, PartitionView, RingView, ShareView, TransferView,
+};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
@@ -281,11 +283,17 @@ fn sentence(
 /// The parts of which a machine is to hold a copy that it does not have yet. Unlike
 /// [`TransferView::partitions`], this counts what the column "Parts" counts.
 pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
-    let is_due = |partition: &&PartitionView| {
-        let target = partition.next.as_ref().unwrap_or(&partition.now);
-        is_among(target, id) && !target.synced.contains(&id) && !partition.now.synced.contains(&id)
-    };
-    ring.partitions.iter().filter(is_due).count()
+    let partitions = ring.partitions.iter();
+    partitions
+        .filter(|partition| is_arriving(&partition.now, partition.next.as_ref(), id))
+        .count()
+}
+
+fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
+    // Further down in a list, a node is synced without holding the data of ordinary buckets.
+    let has_copy = |list: &ListView| is_among(list, id) && list.synced.contains(&id);
+    let target = next.unwrap_or(now);
+    is_among(target, id) && !has_copy(target) && !has_copy(now)
 }
 
 impl View {
@@ -504,4 +512,23 @@ pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
     node.handoff.set_pause(&visit.caller, None).await?;
     Ok(see_ring("resumed"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
+        use super::{ListView, NodeId, is_arriving};
+
+        let list = |owners: &[u64], synced: &[u64]| ListView {
+            owners: owners.iter().copied().map(NodeId).collect(),
+            synced: synced.iter().copied().map(NodeId).collect(),
+            struck: false,
+        };
+        let now = list(&[4, 1, 2, 3], &[1, 2, 3, 4]);
+        let next = list(&[3, 1, 2], &[]);
+
+        let arrives = [1, 2, 3, 4].map(|id| is_arriving(&now, Some(&next), NodeId(id)));
+        assert_eq!(arrives, [false, false, true, false]);
+    }
 }

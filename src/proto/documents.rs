@@ -33,7 +33,7 @@ const HELD_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Versions of all documents: thirteen years of ten changes a day, in about 5 MB of control state.
 const VERSIONS_MAX: usize = 50_000;
 /// A `from` that lies this little in the past means "now": a request takes time, and clocks differ.
-const LATE_MS_MAX: u64 = 10_000;
+pub const LATE_MS_MAX: u64 = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Documents {

@@ -198,7 +198,7 @@ export class Queue<T = unknown> {
     return { ready, running, delayed, dead, displaced, oldest: oldest ? new Date(oldest) : undefined };
   }
 
-  /** The jobs that are not dead. The group that must wait longest comes first. Pages are read as you iterate. */
+  /** The jobs that are not dead. Those in a back-off come before ready ones. Pages are read as you iterate. */
   async *waiting(): AsyncGenerator<WaitingJob<T>> {
     type Listed = Row & Omit<WaitingJob, "until"> & { until?: string };
     for await (const [row, job] of this.#list<Listed>("waiting")) {

@@ -13,6 +13,7 @@ use ringfort_base::{codec, rng, time};
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
 /// A browser follows a redirect at once, and a result may hold a secret.
@@ -24,6 +25,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct FormResults {
     cluster: Arc<Cluster>,
+    control: Arc<Control>,
     waiting: Mutex<VecDeque<FormResult>>,
 }
 
@@ -38,6 +40,7 @@ impl FormResults {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
             waiting: Mutex::default(),
         }
     }
@@ -77,6 +80,10 @@ impl FormResults {
         };
         if holder == self.cluster.who.node {
             return Ok(self.take_local(user, id));
+        }
+
+        if self.control.state().member(holder).is_none() {
+            return Ok(None);
         }
 
         let request = Question::FormResult {

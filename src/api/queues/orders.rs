@@ -86,7 +86,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Bucket)
             .described(|| {
                 with_error_responses(describe::ok::<Jobs>(
-                    "A page, the groups that must wait longest first",
+                    "A page; groups in a back-off come before ready ones",
                 ))
                 .with_parameters(PAGE_PARAMETERS)
             }),

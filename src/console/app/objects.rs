@@ -39,6 +39,8 @@ struct ObjectsPage {
     rows: Option<Vec<ListedObject>>,
     first_url: Option<String>,
     next_url: Option<String>,
+    /// The search anywhere in ids, if the list has only those that begin with the text.
+    scan_url: Option<String>,
     result: Option<String>,
     /// Why the object or the list cannot be shown.
     failure: Option<String>,
@@ -66,6 +68,7 @@ impl ObjectsPage {
             rows: None,
             first_url: None,
             next_url: None,
+            scan_url: None,
             result: None,
             failure: None,
         }
@@ -107,6 +110,7 @@ impl ObjectsPage {
             show::escaped(prefix)
         );
         self.rows = Some(rows);
+        self.scan_url = (!scans && !prefix.is_empty()).then(|| format!("{url}&scan=1"));
         self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
         self.first_url = (!after.is_empty()).then_some(url);
 

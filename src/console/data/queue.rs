@@ -98,7 +98,7 @@ pub async fn is_queue(node: &Node, bucket: &str) -> Result<bool, NodeError> {
 
 /// `GET /data/{bucket}` of a queue.
 pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
-    let query = Query::parse(uri, &["show", "group", "after", "done"])?;
+    let query = Query::parse(uri, &["show", "group", "find", "after", "done"])?;
     let group = query.text("group")?.unwrap_or_default();
     let after = query.text("after")?;
     let queue = node.queues.by_name(&bucket).await?;
@@ -125,7 +125,7 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     };
 
     let is_search =
-        listing == Listing::Group && found.jobs.is_empty() && query.text("done")?.is_none();
+        query.text("find")?.is_some() && listing == Listing::Group && found.jobs.is_empty();
     let similar = if is_search {
         node.queues.find_groups(&queue, &Phrase::new(group)).await?
     } else {
@@ -137,6 +137,9 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     // A search reads the whole queue, which is too much for each update.
     let mut page =
         if is_search { Page::new } else { Page::live }(node, visit, Section::App, &bucket);
+    if listing == Listing::Group && query.text("find")?.is_some() {
+        page.here = format!("{url}?group={}", show::escaped(group));
+    }
     // The next update must not switch to the other list, and put another button under the pointer.
     if listing != Listing::Group && query.text("show")?.is_none() {
         page.here = format!("{list_url}&{}", uri.query().unwrap_or_default())

@@ -1,14 +1,13 @@
 //! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has
 //! the reason beside the field that caused it.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 
 use crate::form::controls::{Control, ControlKind, PageForm, option_value, toggle_value};
 use crate::form::{Form, stale};
-use crate::html::{Document, ElementId};
+use crate::html::{Document, Element, ElementId};
 use crate::{advice, parts, show};
 use ringfort_http::problem::Problem;
 
@@ -87,20 +86,15 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
             // version.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
-            (ControlKind::Secret, Some(_)) => {
-                // Otherwise the corrected form would be saved without it. If it may be at fault,
-                // leaving it out may be the remedy.
-                document[*id].toggle(
-                    "required",
-                    problem.field.as_deref().is_some_and(|field| field != name),
-                );
-                document[*id].set("placeholder", "Enter it again");
+            (ControlKind::Secret, Some(_)) => ask_again(&mut document[*id], name, problem),
+            (ControlKind::Line, Some(typed)) if has_password(typed) => {
+                ask_again(&mut document[*id], name, problem);
             }
             // A private key that was pasted by mistake is a secret too.
             (_, Some(typed))
                 if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::Line | ControlKind::Version, Some(typed)) => {
-                document[*id].set("value", &without_login(typed));
+                document[*id].set("value", typed);
                 // A date input would drop a time of day.
                 if document[*id].get("type").as_deref() == Some("date") && !typed.is_empty() {
                     document[*id].remove("type");
@@ -117,21 +111,24 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
     }
 }
 
-/// Removes the user and the password from a URL. Other text stays as it is.
-fn without_login(typed: &str) -> Cow<'_, str> {
-    let Ok(url) = typed.trim().parse::<Uri>() else {
-        return typed.into();
-    };
-    let login = url
-        .scheme()
-        .and(url.authority())
-        .and_then(|authority| authority.as_str().rsplit_once('@'));
-    match login {
-        Some((login, _)) if login.contains(':') => {
-            typed.replacen(&format!("{login}@"), "", 1).into()
-        }
-        _ => typed.into(),
+/// Whether a text may be a URL with a password. It is not parsed, because it may be invalid.
+fn has_password(typed: &str) -> bool {
+    let login = typed
+        .split_once("://")
+        .and_then(|(_, rest)| rest.rsplit_once('@'));
+    login.is_some_and(|(login, _)| login.contains(':'))
+}
+
+/// Empties a control that held a secret.
+fn ask_again(control: &mut Element, name: &str, problem: &Problem) {
+    // Otherwise the corrected form would be saved without it. If it may be at fault, leaving it out
+    // may be the remedy.
+    let is_innocent = problem.field.as_deref().is_some_and(|field| field != name);
+    if is_innocent {
+        control.toggle("required", true);
     }
+    control.remove("value");
+    control.set("placeholder", "Enter it again");
 }
 
 /// The control that the problem names. Invalid input without a name is that of a form's last file,
@@ -186,7 +183,13 @@ fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, proble
         .take_while(|id| *id != form.element);
     let group =
         within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
-    document.append(group.unwrap_or(form.element), reason(problem, ""));
+    match group {
+        // The focus is on the first of its controls, and the last one may be below the screen.
+        Some(group) if document[group].name == "fieldset" => {
+            document.prepend(group, reason(problem, ""))
+        }
+        _ => document.append(group.unwrap_or(form.element), reason(problem, "")),
+    }
 }
 
 fn reason(problem: &Problem, attributes: &str) -> String {

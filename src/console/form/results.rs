@@ -35,8 +35,8 @@ pub async fn show(node: &Node, caller: &Caller, (page, id): (&str, &str)) -> Ans
         Ok(None) => Ok(page::see_other(page)),
         Err(why) => {
             let detail = format!(
-                "the form was accepted, but the machine that has its result does not respond ({why}); reload this page \
-                 within a minute"
+                "the form was accepted, but the machine that keeps its result for a minute does not \
+                 respond ({why})"
             );
             Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", detail).into())
         }

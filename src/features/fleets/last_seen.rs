@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
@@ -456,6 +457,11 @@ impl LastSeen {
 }
 
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
+    // Folding allocates, which a scan of millions of ids should avoid.
+    if !id.is_ascii() || !search.text.is_ascii() {
+        return Phrase::new(&search.text).is_in(id);
+    }
+
     let text = search.text.as_bytes();
     text.is_empty()
         || id

@@ -221,7 +221,7 @@ impl Queues {
     }
 
     /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within
-    /// the longest back-off come first, from the one that waits longest, and then the later ones.
+    /// the longest back-off come first, from the one that is ready last, and then the later ones.
     /// So neither a backlog nor jobs for later days hide those that keep failing.
     pub async fn list_waiting_jobs(
         &self,

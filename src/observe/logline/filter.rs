@@ -182,18 +182,25 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
 /// A line as the console and `ringfort logs` show it, so that a part which was copied from there
 /// matches.
 fn as_shown(record: &Record) -> String {
-    let fields = String::from_iter(
-        record
+    let fields_but = |hidden: &[&str]| -> String {
+        let shown = record
             .fields
             .iter()
-            .map(|(name, value)| format!(" {name}={value}")),
-    );
+            .filter(|(name, _)| !hidden.contains(&name.as_str()));
+        shown
+            .map(|(name, value)| format!(" {name}={value}"))
+            .collect()
+    };
+    let fields = fields_but(&[]);
     let spans = record.spans.join(" › ");
     let console = match (record.fields.get("by"), record.fields.get("what")) {
-        (Some(by), Some(what)) => format!("{by}: {what}"),
+        (Some(by), Some(what)) => format!("{by}: {what}{}", fields_but(&["by", "what"])),
         _ => format!("{spans} ·{fields}"),
     };
-    format!("{} {spans}{fields}\n{console}", record.message)
+    format!(
+        "{}\n{} {spans}{fields}\n{console}",
+        record.target, record.message
+    )
 }
 
 /// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change

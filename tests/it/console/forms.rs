@@ -314,15 +314,11 @@ async fn a_refusal_marks_the_field_that_has_caused_it() {
             &[
                 ("name", "crm"),
                 ("buckets", "a"),
-                ("to", "https://u:hunter2@crm.example/in"),
+                ("to", "https://u:hunter2#@crm.example/in"),
             ],
         )
         .await;
-    assert!(
-        refused.text().contains("value=\"https://crm.example/in\""),
-        "{}",
-        refused.text()
-    );
+    assert_says(refused.text(), &["Enter it again"]);
     assert!(!refused.text().contains("hunter2"), "{}", refused.text());
 }
 
@@ -337,6 +333,20 @@ async fn objects_and_groups_of_jobs_are_found_in_any_letter_case() {
         &ann.page("/application/objects?prefix=sud").await,
         &["Depot-Süd"],
     );
-    assert_says(&ann.page("/data/q?group=door-8").await, &[">Door-8<"]);
-    assert!(!ann.page("/data/q?group=door-9").await.contains("Door-8"));
+    assert_says(
+        &ann.page("/data/q?group=door-8&find=1").await,
+        &[">Door-8<"],
+    );
+    assert!(
+        !ann.page("/data/q?group=door-9&find=1")
+            .await
+            .contains("Door-8")
+    );
+
+    // An idle group's own page stays live, and a search by the start of ids offers the wider one.
+    assert_says(&ann.page("/data/q?group=door-8").await, &["data-stream"]);
+    assert_says(
+        &ann.page("/application/objects?prefix=Dep").await,
+        &["Search in all of each id"],
+    );
 }

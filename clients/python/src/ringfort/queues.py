@@ -168,7 +168,7 @@ class Queue:
         return self._ask("GET", "", "safe", counts_in)[0]
 
     def waiting(self) -> Iterator[WaitingJob]:
-        """The jobs that are not dead. The group that must wait longest comes first. Pages are read as you iterate."""
+        """The jobs that are not dead. Those in a back-off come before ready ones. Pages are read as you iterate."""
         return self._list("/waiting", waiting_job)
 
     def retry_now(self, id: str | None = None, *, group: str | None = None) -> int:
