@@ -23,6 +23,7 @@ pub enum DeviceCommand {
         id: String,
     },
     /// Remove a retired device from the list; its data and its token stay
+    #[command(visible_alias = "remove")]
     Rm {
         /// The fleet
         fleet: String,
