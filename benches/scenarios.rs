@@ -70,7 +70,7 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
     };
     let memory = Memory {
         now_ms: counter,
-        just_begun: false,
+        has_just_started: false,
     };
     let version = NewVersion {
         actor,

@@ -339,10 +339,10 @@ impl Node {
         } else {
             OP_ID_GRACE.as_millis() as u64
         };
-        let just_begun = io.now_ms() - self.started_ms < grace_ms;
+        let has_just_started = io.now_ms() - self.started_ms < grace_ms;
         Memory {
             now_ms: self.steady_ms(io),
-            has_just_started: just_begun,
+            has_just_started,
         }
     }
 

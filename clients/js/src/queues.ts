@@ -221,7 +221,7 @@ export class Queue<T = unknown> {
 
   /** Each row of a list, with the members that all listed jobs have. */
   async *#list<Listed extends Row & { id: string; group?: string | undefined }>(list: "waiting" | "dead") {
-    const request = { segments: ["queue", this.name, list], query: {}, member: "jobs" };
+    const request = { segments: ["queue", this.name, list], query: {}, member: "jobs" as const };
     for await (const [row] of rowsOf<Listed>(this.#nodes, request)) {
       yield [row, { id: row.id, group: row.group ?? undefined, value: (await valueIn(row)) as T }] as const;
     }

@@ -14,7 +14,7 @@ use ringfort::observe::logline::Record;
 use ringfort::observe::logline::filter::Filter;
 use ringfort::proto::diagnostics::search::{Level, LineSearch};
 use ringfort::proto::diagnostics::stamp::Stamp;
-use ringfort::store::log_file::read::{LineFilter, ReadFrom, Want};
+use ringfort::store::log_file::read::{LineFilter, PageQuery, ReadFrom};
 use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::{Value, json};
 
@@ -753,7 +753,7 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     kept.close();
     let filter = Filter::new(LineSearch::default(), None, None).unwrap();
     let found = logs::reader(dir.path().join("log"))
-        .page(ReadFrom::From(0), &Want::default(), &Fits(filter))
+        .page(ReadFrom::From(0), &PageQuery::default(), &Fits(filter))
         .unwrap();
     assert!(found.ended && found.lines.is_empty());
 }

@@ -134,7 +134,7 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
     let owner = Owner {
         cluster: who.cluster,
         node: who.node,
-        newborn: false,
+        is_first_start: false,
     };
     let opened = open::open_dir(
         &data.join("journal"),
@@ -184,11 +184,11 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
         "a list is silently short: {listed}"
     );
     assert!(
-        whole || corrupt > 0 || !report.mended.is_empty(),
+        whole || corrupt > 0 || !report.repairs.is_empty(),
         "only the list is damaged"
     );
     store.close();
-    Ok((!report.mended.is_empty(), corrupt))
+    Ok((!report.repairs.is_empty(), corrupt))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
