@@ -838,7 +838,7 @@ const STAFF_ROUTES = {
     if (channel !== "stable" && !names.includes(channel))
       return refuse(422, "The document channels has no such channel.", "channel");
 
-    const current = await ctx.call("Site", name, "setChannel", { value: channel, shown, by });
+    const current = /** @type {string} */ (await ctx.call("Site", name, "setChannel", { value: channel, shown, by }));
     if (current !== channel) return refuseStale("channel", current);
 
     const kept = entries.filter((entry) => entry.channel === channel).map(({ id }) => id);
@@ -891,7 +891,7 @@ const STAFF_ROUTES = {
       version === "" || (typeof version === "string" && VERSION.test(version) && compare(version, version) === 0);
     if (!isValid) return refuse(422, "Give a version such as 1.2.0, or none.", "version");
 
-    const current = await ctx.call("Crash", name, "setFixedIn", { value: version, shown });
+    const current = /** @type {string} */ (await ctx.call("Crash", name, "setFixedIn", { value: version, shown }));
     return current === version ? done() : refuseStale("version", current);
   },
 
