@@ -25,6 +25,7 @@ async fn entries(node: &Node) -> Vec<Value> {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn every_change_says_who_made_it_and_from_where() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;

@@ -64,6 +64,7 @@ fn names(reply: &Reply, list: &str, field: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;

@@ -493,6 +493,7 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
 
 /// C19. Half of them name a user who is there.
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     let dir = tempfile::tempdir().unwrap();
     let opened = open_in_process(dir.path()).await;

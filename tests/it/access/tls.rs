@@ -813,6 +813,7 @@ mod root {
 
     /// Needs root: it makes network and mount namespaces.
     #[tokio::test]
+    #[expect(clippy::too_many_lines, reason = "one scenario")]
     async fn a_stranger_pins_the_authority_by_its_fingerprint_and_then_puts_and_gets() {
         let dir = tempfile::tempdir().unwrap();
         let here = dir.path();

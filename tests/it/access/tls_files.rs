@@ -17,6 +17,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything_starts() {
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();
@@ -169,6 +170,7 @@ fn a_key_may_come_as_a_credential_of_the_service_manager() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();

@@ -206,6 +206,7 @@ fn files_as_editors_on_windows_save_them_give_the_same_package() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_ever_deleted() {
     let example = code_blocks(
         include_str!("../../../docs/reference/app-manifest.md"),

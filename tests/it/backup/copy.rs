@@ -30,6 +30,7 @@ fn listen() -> (TcpListener, String) {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_copy_contacts_no_server_until_it_is_promoted_and_then_does_the_waiting_work() {
     let (vendor, mut site, owner) = start_app(SETUP, CODE).await;
     let (task, erp, office) = (listen(), Receiver::start().await, Receiver::start().await);

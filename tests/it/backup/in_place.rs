@@ -310,6 +310,7 @@ async fn a_sink_keeps_its_undelivered_changes_and_its_receiver_ends_with_the_res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content() {
     const KEY: &str = "kv/meters/m00000";
     let dir = tempfile::tempdir().unwrap();

@@ -13,6 +13,7 @@ use crate::support::{Node, send, sinks};
 const ROWS: usize = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_their_work() {
     let (vendor, _old, saved) = objects::start("buckets.orders = {}").await;
     let rows: String = (0..ROWS)

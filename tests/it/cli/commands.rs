@@ -495,6 +495,7 @@ async fn until_gone(pids: [i32; 2]) {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();

@@ -230,6 +230,7 @@ async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_back() {
     const KEYS: u64 = 900;
     const BALLAST_BUCKETS: u64 = 8;

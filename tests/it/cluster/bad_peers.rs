@@ -419,6 +419,7 @@ async fn twin_told(node: &Node) -> Option<String> {
 /// Bad input 35; and a node that comes back at another address is found again by all, also where
 /// its copy was in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), 3).await;

@@ -298,6 +298,7 @@ async fn delete(cluster: &Cluster, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back() {
     let mut cluster = cluster().await;
     for key in ["gone", "missed", "stays"] {

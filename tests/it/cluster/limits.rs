@@ -81,6 +81,7 @@ async fn ask_each(cluster: &Cluster, nodes: &[usize], when: &str) -> Vec<(String
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() {
     let mut cluster = Cluster::start(9).await;
     at_rest(&cluster, 9).await;

@@ -63,6 +63,7 @@ mod root {
     }
 
     #[tokio::test]
+    #[expect(clippy::too_many_lines, reason = "one scenario")]
     async fn one_url_is_served_through_the_death_of_its_holder() {
         let (net, dir) = (Machines::apart(CLIENT), tempfile::tempdir().unwrap());
         let dir = dir.path();

@@ -192,6 +192,7 @@ async fn a_wrong_setting_changes_nothing_and_only_the_owner_sets_the_guards() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_secret_is_never_read_and_goes_to_no_other_server() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;

@@ -47,6 +47,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_lone_node_shows_itself_and_is_not_taken_away() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), "alone", None).await;

@@ -50,6 +50,7 @@ async fn member(node: &Node, index: usize) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
     let dir = roomy();
     let node = start(dir.path(), "n1", None).await;
@@ -184,6 +185,7 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     let dir = roomy();
     let mut nodes = cluster(dir.path(), 3).await;
@@ -423,6 +425,7 @@ async fn start_manual(dir: &std::path::Path) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     let dir = roomy();
     let mut nodes = vec![start_manual(dir.path()).await];

@@ -487,6 +487,7 @@ async fn a_page_of_the_longest_keys_is_as_light_as_any() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between_is_noticed() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
@@ -1331,6 +1332,7 @@ async fn upload(client: &Client, path: &str, key: &str, file_name: &str, file: &
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;

@@ -256,7 +256,7 @@ async fn a_refusal_marks_the_field_that_has_caused_it() {
     ann.post("/documents/tariff", &[("based_on", "1"), ("text", "2")])
         .await;
 
-    let forms: [(&str, &[(&str, &str)], &str); 6] = [
+    let forms: [(_, &[_], _); 6] = [
         (
             "/documents",
             &[("name", "d"), ("text", "x"), ("from", "2020-01-01 08:00")],

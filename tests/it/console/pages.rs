@@ -293,6 +293,7 @@ async fn assets_are_kept_for_ever_under_an_address_that_names_their_content() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -406,6 +407,7 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn users_are_added_changed_and_removed_by_forms() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -531,6 +533,7 @@ async fn users_are_added_changed_and_removed_by_forms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn everyone_who_is_signed_in_changes_their_own_password() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;

@@ -436,6 +436,7 @@ fn plant(data: &Path) -> [String; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_page() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

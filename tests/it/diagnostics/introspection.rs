@@ -101,6 +101,7 @@ async fn any_node_tells_how_any_other_is_inside() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_other() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let mut nodes = cluster(dir.path(), 3).await;

@@ -359,6 +359,7 @@ fn is_harmless(text: &str) -> bool {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn what_is_foreign_is_shown_as_text_everywhere() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

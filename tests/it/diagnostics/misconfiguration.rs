@@ -100,6 +100,7 @@ async fn devices(url: String, tokens: [String; 2], problems: Vec<Problem>) {
 
 /// Causes the problems at the last machine, and looks at the first. Without problems it looks for
 /// the whole time.
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn are_named(machines: usize, problems: &[Problem]) {
     let dir = tempfile::tempdir().unwrap();
     let site = Site::start(&["relay", "starttls", "10000000"]).await;

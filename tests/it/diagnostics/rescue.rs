@@ -334,6 +334,7 @@ async fn strangers_learn_nothing(patient: &Patient) {
     assert_eq!(last, 429);
 }
 
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn pages_tell_why(patient: &Patient) {
     let ann = patient.browser("ann").await;
     let page = ann.page("/").await;

@@ -18,6 +18,7 @@ fn is(entry: &Value, kind: &str, node: Option<u64>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_read_on_the_others()
 {
     let mut cluster = Cluster::start(3).await;

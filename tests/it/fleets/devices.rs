@@ -70,6 +70,7 @@ fn write_contacts(data: &Path, numbers: Range<u32>, at_s: u32) {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(dir.path()).await;

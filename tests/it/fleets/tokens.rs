@@ -233,6 +233,7 @@ async fn odd_ids_and_equal_idempotency_keys_do_not_join_two_devices() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
     let dir = tempfile::tempdir().unwrap();
     let factory = factory();

@@ -97,6 +97,7 @@ async fn apply(client: &Client, dice: &mut Dice, rows: &[Row], changes: &mut Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn random_queries_give_what_sqlite_gives() {
     let (every, count) = if std::env::var_os("RINGFORT_TIMED").is_some() {
         (1, 1000)

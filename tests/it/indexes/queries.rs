@@ -92,6 +92,7 @@ async fn a_list_takes_bounds_a_direction_and_values() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn each_kind_of_bucket_is_found_by_what_was_just_written() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;

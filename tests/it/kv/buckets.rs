@@ -24,6 +24,7 @@ async fn get(client: &Client, path: &str) -> Reply {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;
@@ -245,6 +246,7 @@ async fn a_token_has_no_number_for_a_name() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_token_opens_what_its_scopes_name_until_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;

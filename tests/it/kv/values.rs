@@ -76,6 +76,7 @@ async fn siblings(client: &Client, path: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_value_comes_back_as_it_was_sent_and_its_receipt_says_where_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = node(&dir).await;

@@ -18,6 +18,7 @@ async fn read(client: &Client, key: &str) -> Reply {
     call(client, "GET", &format!("/v1/kv/{key}"), &[], "").await
 }
 
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn what_does_not_fit_changes_nothing([a, b, _]: &[Client; 3]) {
     let before = get(a, "kv/visitors/ann").await;
     assert_eq!(

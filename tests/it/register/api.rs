@@ -305,6 +305,7 @@ async fn refused_states_are_restored_and_discarded_and_operators_hear_of_them() 
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn scopes_and_limited_tokens_reach_only_their_ids() {
     let (_dir, node, admin) = lone_node().await;
     let wish = json!({ "name": "gate", "scopes": ["data"], "only": ["devices/site-7/"] });

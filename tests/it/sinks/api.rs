@@ -12,6 +12,7 @@ use crate::support::sinks::{self, Shop, create, id, park_one, put, settled, tota
 use crate::support::{self, Reply, call, client, receiver};
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn data_and_secrets_reach_only_who_may_see_them() {
     let shop = Shop::start().await;
     let made = create(
@@ -122,6 +123,7 @@ async fn data_and_secrets_reach_only_who_may_see_them() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
     let shop = Shop::start().await;
     for (field, value, status, cause) in [

@@ -36,6 +36,7 @@ async fn an_invite_ends_with_the_token_that_made_it() {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = start_nodes(&dir, ["office", "plant", "third"]).await;

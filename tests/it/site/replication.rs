@@ -74,6 +74,7 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
 }
 
 /// The plant calls the office. `count` keys of each sort are written in both buckets.
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count: usize) {
     let office = offices.last().unwrap();
     let plant = plants.last().unwrap();

@@ -71,6 +71,7 @@ async fn lose_control_entry(cluster: &mut Cluster, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
     let mut cluster = Cluster::start(1).await;
     let owner = cluster.owner(0);
@@ -323,6 +324,7 @@ async fn a_deleted_control_directory_is_noticed_and_its_copy_has_the_last_settin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn timers_presence_and_backups_go_on_beside_lost_keys() {
     /// So many that the partitions of a lost block have intact keys too.
     const OBJECTS: usize = 1000;

@@ -34,6 +34,7 @@ fn table(path: &Path) -> (Vec<String>, BTreeMap<String, Vec<String>>) {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;

@@ -41,6 +41,7 @@ fn refused(reply: &Reply, statuses: &[u16], what: &str) -> Value {
     document
 }
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub async fn hostile_json(bench: &Bench) {
     bench
         .unharmed("hostile json", async |bench| {

@@ -7,6 +7,7 @@ use crate::support::bad_input::{Answered, Bench};
 use crate::support::call;
 
 /// Fields and body of a write that must not happen, and the statuses that would be proper.
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn broken() -> Vec<(&'static str, Vec<u8>, &'static [u16])> {
     let case = |what, text: &str, statuses| (what, text.as_bytes().to_vec(), statuses);
     let mut cases = vec![
