@@ -200,7 +200,7 @@ impl Devices {
                 text,
             )
             .await?;
-        require_all(&self.last_seen.forget(fleet, id).await)
+        require_all(&self.last_seen.forget(fleet, id).await?)
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {

@@ -3,6 +3,7 @@
 //! rate.
 
 mod file;
+mod removals;
 pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use removals::Removals;
 use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
@@ -49,6 +51,8 @@ pub struct LastSeen {
     control: Arc<Control>,
     stopping: Stopping,
     path: PathBuf,
+    /// Locked before `table`.
+    removals: Mutex<Removals>,
     table: Mutex<Table>,
     has_changed: AtomicBool,
     /// The saves that have failed since the last successful one.
@@ -74,13 +78,17 @@ pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
 impl LastSeen {
     pub fn new(runtime: &Runtime, path: PathBuf) -> Self {
+        let removals = Removals::open(path.with_extension("removed"));
+
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
             path,
+            // The next save makes the removals permanent, and so lets their devices return.
+            has_changed: (removals.len() > 0).into(),
+            removals: Mutex::new(removals),
             table: Mutex::default(),
-            has_changed: false.into(),
             failed_saves: 0.into(),
         }
     }
@@ -190,23 +198,40 @@ impl LastSeen {
         }
     }
 
-    /// Removes a device's contact from all nodes, and returns those that did not respond.
-    pub async fn forget(&self, fleet: &str, id: &str) -> Vec<Unanswered> {
+    /// Durably removes a device's contact from all nodes, and returns the peers that did not
+    /// confirm it.
+    pub async fn forget(
+        self: &Arc<Self>,
+        fleet: &str,
+        id: &str,
+    ) -> Result<Vec<Unanswered>, NodeError> {
+        self.forget_locally(fleet.to_owned(), id.to_owned()).await?;
+
         let request = Question::Devices(DevicesRequest::Forget {
             fleet: fleet.to_owned(),
             id: id.to_owned(),
         });
-        self.cluster
-            .ask_all(request, DIAGNOSIS_TIMEOUT, async {
-                self.forget_locally(fleet, id)
-            })
-            .await
-            .1
+        let (_, unanswered) = self
+            .cluster
+            .ask_all(request, DIAGNOSIS_TIMEOUT, async {})
+            .await;
+        Ok(unanswered)
     }
 
-    fn forget_locally(&self, fleet: &str, id: &str) {
-        self.table.lock().remove(fleet, id);
-        self.has_changed.store(true, Ordering::Relaxed);
+    async fn forget_locally(self: &Arc<Self>, fleet: String, id: String) -> Result<(), NodeError> {
+        let this = Arc::clone(self);
+        let doing = "removing a device";
+
+        worker::block(doing, move || {
+            let mut removals = this.removals.lock();
+            removals
+                .add(&fleet, &id)
+                .map_err(|source| NodeError::Io { doing, source })?;
+            this.table.lock().remove(&fleet, &id);
+            this.has_changed.store(true, Ordering::Relaxed);
+            Ok(())
+        })
+        .await
     }
 
     pub async fn handle_peer_request(
@@ -220,10 +245,10 @@ impl LastSeen {
             },
             DevicesRequest::Lookup(ids) => answer(&self.lookup_locally(&ids)),
             DevicesRequest::Sample(fleet) => answer(&self.sample_locally(fleet.as_deref())),
-            DevicesRequest::Forget { fleet, id } => {
-                self.forget_locally(&fleet, &id);
-                answer(&())
-            }
+            DevicesRequest::Forget { fleet, id } => match self.forget_locally(fleet, id).await {
+                Ok(()) => answer(&()),
+                Err(error) => DiagnosisResponse::Refused(error.to_string()),
+            },
         }
     }
 
@@ -390,10 +415,12 @@ impl LastSeen {
             };
 
             let now_s = self.now_s();
+            let removals = self.removals.lock();
+            let removed = removals.ids_in(&fleet);
             let mut table = self.table.lock();
             for (id, contact) in rows {
                 // The node already serves, so the device may have made a newer request.
-                if table.get(&fleet, &id).is_none() {
+                if table.get(&fleet, &id).is_none() && !removed.contains(id.as_str()) {
                     table.insert(&fleet, &id, contact, now_s);
                 }
             }
@@ -404,10 +431,18 @@ impl LastSeen {
     fn save(&self) -> io::Result<()> {
         let next = self.path.with_extension("next");
         let write = || {
+            // A device that is removed from here on may already be in the new file.
+            let saved_removals = self.removals.lock().len();
+
             let mut output = File::create(&next)?;
             self.visit_pages(&mut |page| file::write_page(&mut output, page))?;
             output.sync_data()?;
-            fs::rename(&next, &self.path)
+            fs::rename(&next, &self.path)?;
+
+            if let Some(dir) = self.path.parent() {
+                File::open(dir)?.sync_all()?;
+            }
+            self.removals.lock().drop_oldest(saved_removals)
         };
 
         write().inspect_err(|_| {

@@ -340,6 +340,35 @@ async fn the_latest_contact_on_any_machine_counts_and_pages_miss_no_device() {
 }
 
 #[tokio::test]
+async fn a_removal_survives_a_crash_and_a_returned_device_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = members::start(dir.path(), "n1", None).await;
+    set_up(&node, definition(&factory())).await;
+    restart_with_old_contacts(&mut node, 0..2).await;
+    let path = "fleets/meters/devices/meter-0000000";
+    assert_eq!(
+        ask(&node.owner(), "DELETE", path, Value::Null).await.status,
+        204
+    );
+
+    node.kill();
+    node = members::start(dir.path(), "n1", None).await;
+    assert_eq!(first_list(&node).await, ["meter-0000001 quiet"]);
+
+    // The orderly stop saves the table, after which the removal hides no later contact.
+    restart_with_old_contacts(&mut node, 0..2).await;
+    assert_eq!(first_list(&node).await.len(), 2);
+}
+
+/// The list once the node has loaded its contacts.
+async fn first_list(node: &Node) -> Vec<String> {
+    eventually("the contacts", async || {
+        Some(listed(&node.owner(), "").await).filter(|list| !list.is_empty())
+    })
+    .await
+}
+
+#[tokio::test]
 async fn a_device_that_reports_hourly_is_active_within_a_longer_period() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(dir.path()).await;

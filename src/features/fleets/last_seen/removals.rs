@@ -1,0 +1,87 @@
+//! The devices that were removed since the table was last saved. They have a small file of their
+//! own, so that a removal is durable without saving millions of contacts.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use ringfort_base::codec;
+use ringfort_store::data_dir;
+
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"removed devices";
+
+pub(super) struct Removals {
+    path: PathBuf,
+    /// Fleets and ids, the oldest first.
+    devices: Vec<(String, String)>,
+}
+
+impl Removals {
+    /// Reads the file. The list only serves diagnosis, so an error does not stop the node.
+    pub(super) fn open(path: PathBuf) -> Self {
+        let devices = match fs::read(&path) {
+            Ok(bytes) => codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error),
+        };
+        let devices = devices.unwrap_or_else(|error| {
+            tracing::warn!(%error, "recently removed devices may be listed again");
+            Vec::new()
+        });
+        Self { path, devices }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.devices.len()
+    }
+
+    pub(super) fn ids_in(&self, fleet: &str) -> BTreeSet<&str> {
+        let in_fleet = self.devices.iter().filter(|(of, _)| of == fleet);
+        in_fleet.map(|(_, id)| id.as_str()).collect()
+    }
+
+    /// Records a removal durably.
+    pub(super) fn add(&mut self, fleet: &str, id: &str) -> io::Result<()> {
+        let mut devices = self.devices.clone();
+        devices.push((fleet.to_owned(), id.to_owned()));
+        self.store(devices)
+    }
+
+    /// Drops the oldest removals, once a saved table includes their effect.
+    pub(super) fn drop_oldest(&mut self, count: usize) -> io::Result<()> {
+        if count == 0 {
+            return Ok(());
+        }
+        self.store(self.devices.iter().skip(count).cloned().collect())
+    }
+
+    fn store(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
+        data_dir::write_whole(&self.path, &codec::seal(VERSION, CONTEXT, &devices))?;
+        self.devices = devices;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Removals, codec};
+
+    #[test]
+    fn a_removal_during_a_save_outlasts_it_and_has_its_golden_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("removed");
+        let mut removals = Removals::open(path.clone());
+        removals.add("meters", "m-1").unwrap();
+
+        let saved = removals.len();
+        removals.add("meters", "m-2").unwrap();
+        removals.drop_oldest(saved).unwrap();
+
+        assert_eq!(
+            codec::hex(&std::fs::read(&path).unwrap()),
+            "0101066d6574657273036d2d32d2b1036d"
+        );
+        assert_eq!(Removals::open(path).ids_in("meters"), ["m-2"].into());
+    }
+}
