@@ -178,6 +178,11 @@ pub struct Light {
 }
 
 impl Light {
+    /// Whether this [`state`] began when the machine started. A drain or a leave begins later.
+    pub fn is_up(self) -> bool {
+        self.word == "up"
+    }
+
     /// Whether this [`state`] is one of a machine that does not answer.
     pub fn is_absent(self) -> bool {
         matches!(self.word, "down" | "stopped" | "not answering")

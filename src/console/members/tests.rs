@@ -226,6 +226,18 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
 }
 
 #[test]
+fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
+    let mut rows = rows(3);
+    for row in &mut rows {
+        row.state.word = "draining";
+    }
+
+    let html = page(rows, choice("/members"));
+
+    assert_eq!(html.matches(">for <time").count(), 0, "{html}");
+}
+
+#[test]
 fn a_machine_that_announced_its_stop_is_called_stopped() {
     let stopped = MemberView {
         state: "leaving".to_owned(),

@@ -57,9 +57,14 @@ impl Command {
     fn compare(&self, state: &State) -> Option<(String, Fields, Fields)> {
         Some(match self {
             Self::PutBucket { name, definition }
-            | Self::Schema(SchemaCommand::PutMap {
-                name, definition, ..
-            }) => (
+            | Self::Schema(
+                SchemaCommand::PutMap {
+                    name, definition, ..
+                }
+                | SchemaCommand::PutByPrefix {
+                    name, definition, ..
+                },
+            ) => (
                 format!("bucket `{name}`"),
                 bucket_fields(&state.buckets.get(name)?.definition),
                 bucket_fields(definition),
@@ -110,6 +115,15 @@ impl Command {
                 definition,
                 ..
             }) => compare_sink(state, name, buckets, definition)?,
+            Self::Sink(SinkCommand::PutAuthorized {
+                name,
+                buckets,
+                definition,
+                ..
+            }) => {
+                let (subject, old, new) = compare_sink(state, name, buckets, definition)?;
+                (subject + " and its authorization", old, new)
+            }
             Self::Cluster(Change::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| {

@@ -97,7 +97,7 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
         let count = columns.len();
         summarized_error(
             format!(
-                "there is no column `{name}`; the header row has: {}",
+                "there is no column `{name}` for `--key`; the header row has: {}",
                 columns.join(", ")
             ),
             format!("the file lacks the key column `{name}`; columns in its header row: {count}"),

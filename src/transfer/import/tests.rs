@@ -206,7 +206,7 @@ fn a_header_that_is_none_is_refused_with_the_reason() {
     let shape = shape(Format::Csv, Some("x"));
     assert_eq!(
         read(b"a,b\n1,2\n", &shape).unwrap_err(),
-        "there is no column `x`; the header row has: a, b"
+        "there is no column `x` for `--key`; the header row has: a, b"
     );
 }
 
