@@ -136,10 +136,7 @@ pub fn control_command(bytes: &[u8]) {
             Command::from_bytes(&command.to_bytes()),
             Ok(command.clone())
         );
-        assert!(
-            !command.in_words().is_empty()
-                || matches!(command, Command::Ordered { .. } | Command::Audited { .. })
-        );
+        assert!(!command.in_words().is_empty() || command.inner().is_some());
         let before = state.clone();
         match state.apply(command) {
             Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {

@@ -118,6 +118,7 @@ impl Access {
                 token: Some(*id),
                 device: None,
                 outer_token: None,
+                base: None,
                 share: token
                     .rights
                     .is_for_devices()

@@ -154,6 +154,16 @@ impl Visit {
             partial: headers.contains_key("hx-request"),
         }
     }
+
+    /// Prepares a visit to create something. It then cannot replace what somebody else creates after
+    /// the handler has found the name free.
+    pub async fn for_creation(self, node: &Node) -> Self {
+        node.control.catch_up_if_possible().await;
+        Self {
+            caller: self.caller.based_on(node.control.state()),
+            ..self
+        }
+    }
 }
 
 impl FromRequestParts<Node> for Visit {

@@ -25,6 +25,7 @@ use ringfort_http::origin;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::Via;
+use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
@@ -136,19 +137,15 @@ impl Responder {
             pages,
         };
 
-        if submission.fields.has(stale::SHOWN_FIELD) {
-            self.node.control.catch_up_if_possible().await;
-            let page = match self.dispatcher.render_snapshot(visitor, &here).await {
-                Ok(page) => page,
+        let is_edit = submission.fields.has(stale::SHOWN_FIELD);
+        if is_edit {
+            match self.check_edit(visitor, &submission, &here).await {
+                // The control group refuses the edit if a change arrives after this check.
+                Ok(base) => parts.extensions.insert(visitor.visit.caller.based_on(base)),
                 Err(problem) => {
                     return self.show_refusal(visitor, &submission, problem, None).await;
                 }
             };
-            if let Err(problem) = submission.check_not_stale(&page) {
-                return self
-                    .show_refusal(visitor, &submission, problem, Some(page))
-                    .await;
-            }
         }
 
         parts.extensions.insert(Snapshot(here.clone()));
@@ -168,6 +165,12 @@ impl Responder {
                 self.show_refusal(visitor, &submission, problem, Some(page))
                     .await
             }
+            Some(Refused(problem)) if is_edit && problem.code == stale::CONFLICT => {
+                // The check names the field that has changed.
+                let checked = self.check_edit(visitor, &submission, &visit.here).await;
+                let problem = checked.err().unwrap_or(problem);
+                self.show_refusal(visitor, &submission, problem, None).await
+            }
             Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
                 let page = complete(&dispatch::read_html(response.into_body()).await?, &visit)?;
@@ -175,6 +178,22 @@ impl Responder {
             }
             None => complete_response(response, &visit).await,
         }
+    }
+
+    /// Fails if the form would undo a change on the page at `url`. Otherwise returns a control
+    /// state that is not newer than the page.
+    async fn check_edit(
+        &self,
+        visitor: &Visitor,
+        submission: &Submission,
+        url: &str,
+    ) -> Result<Arc<control::State>, Problem> {
+        self.node.control.catch_up_if_possible().await;
+        let base = self.node.control.state();
+
+        let page = self.dispatcher.render_snapshot(visitor, url).await?;
+        submission.check_not_stale(&page)?;
+        Ok(base)
     }
 
     /// `page` is the form's page, if that is rendered already.

@@ -56,6 +56,7 @@ pub mod layout;
 pub mod members;
 pub mod orphans;
 pub mod part;
+mod precondition;
 pub mod recovery;
 mod registers;
 pub mod rejection;
@@ -384,6 +385,31 @@ pub enum Command {
     BeginBranch {
         id: u64,
     },
+    /// Applies a command only if the value that it replaces still has this digest. See
+    /// [`Command::if_unchanged_since`].
+    IfUnchanged {
+        digest: u64,
+        command: Box<Self>,
+    },
+}
+
+impl Command {
+    /// The command that this one wraps.
+    pub fn inner(&self) -> Option<&Self> {
+        if let Self::Ordered { command, .. }
+        | Self::Audited { command, .. }
+        | Self::IfUnchanged { command, .. } = self
+        {
+            Some(command)
+        } else {
+            None
+        }
+    }
+
+    /// This command without its wrappers.
+    pub fn innermost(&self) -> &Self {
+        self.inner().map_or(self, Self::innermost)
+    }
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never
@@ -607,6 +633,7 @@ impl State {
             Command::Restore(command) => self.apply_to_restores(command),
             Command::Hub(command) => Ok(self.apply_to_hub(command)),
             Command::Trust(command) => self.apply_to_trust(command),
+            Command::IfUnchanged { digest, command } => self.apply_if_unchanged(digest, *command),
             Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),
             Command::Audited {
                 by,

@@ -44,6 +44,18 @@ pub struct Caller {
     /// In a nested request of the app, the [identity](Self::token_identity) of the token that has
     /// called its handler.
     pub outer_token: Option<u64>,
+    /// See [`Self::based_on`].
+    pub base: Option<BaseState>,
+}
+
+/// The control state from which a caller has derived its changes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct BaseState(pub Arc<State>);
+
+impl std::fmt::Debug for BaseState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BaseState").finish_non_exhaustive()
+    }
 }
 
 impl Caller {
@@ -69,6 +81,17 @@ impl Caller {
             device: None,
             share: None,
             outer_token: None,
+            base: None,
+        }
+    }
+
+    /// This caller, but its commands are refused if the definition that they replace has changed
+    /// since `state`. Take `state` before reading anything on which the commands depend.
+    #[must_use]
+    pub fn based_on(&self, state: Arc<State>) -> Self {
+        Self {
+            base: Some(BaseState(state)),
+            ..self.clone()
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::caller::Caller;
+use crate::caller::{BaseState, Caller};
 use crate::cluster::status::PeerStatuses;
 use crate::cluster::view::View;
 use crate::control::catch_ups::CatchUps;
@@ -256,6 +256,14 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
+        let command = match &caller.base {
+            // Editing must stay possible while an update is unfinished.
+            Some(BaseState(base)) if base.level() >= Level::FOUR => {
+                command.if_unchanged_since(base)
+            }
+            Some(_) | None => command,
+        };
+
         let audited = command.with_audit(caller.by(), audit_text, record);
         Ok(self.group.propose(audited).await?)
     }

@@ -138,6 +138,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let visit = visit.for_creation(&node).await;
     let answers = Answers::of(&form);
     let Definition {
         kind,

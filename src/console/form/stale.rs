@@ -1,7 +1,8 @@
 //! Refuses a form that would undo a change which somebody else has made since it was shown.
 //!
 //! A form with `data-edit` gets a hidden field with a digest of each of its values. At its
-//! submission the page is rendered again, and a value that has no digest there has changed.
+//! submission the page is rendered again, and a value that has no digest there has changed. A change
+//! after this check is refused by the control group: see `Caller::based_on`.
 
 use std::collections::BTreeSet;
 

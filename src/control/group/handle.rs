@@ -65,6 +65,10 @@ fn unable(reason: impl ToString) -> Response {
 /// Whether a command is a node's report about itself but comes from another node. An operator's
 /// command is audited under their name and may concern any node, but it cannot be a report.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
+    if let Command::IfUnchanged { command, .. } = command {
+        return is_report_for_another_node(command, from);
+    }
+
     if let Command::Cluster(
         Change::Report { node, .. }
         | Change::Lost { node }
@@ -76,9 +80,7 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
         return *node != from;
     }
 
-    if let Command::Ordered { command, .. } | Command::Audited { command, .. } = command
-        && let Command::Cluster(Change::Report { node, .. }) = &**command
-    {
+    if let Command::Cluster(Change::Report { node, .. }) = command.innermost() {
         return *node != from;
     }
 

@@ -33,7 +33,9 @@ impl State {
             Command::RemoveUser { name } => name,
             Command::PutUser { name, user } if !user.is_admin() => name,
             Command::SetScopes { name, scopes } if !scopes.contains(&Scope::Admin) => name,
-            Command::Ordered { command, .. } | Command::Audited { command, .. } => {
+            Command::Ordered { command, .. }
+            | Command::Audited { command, .. }
+            | Command::IfUnchanged { command, .. } => {
                 return self.last_admin_lost_by(command);
             }
             Command::Begin(_)

@@ -126,7 +126,9 @@ impl Command {
             Self::App(command) => {
                 AuditRecord::from(app_action(command)).with_resources([Resource::APP])
             }
-            Self::Ordered { command, .. } => command.audit_record(state),
+            Self::Ordered { command, .. } | Self::IfUnchanged { command, .. } => {
+                command.audit_record(state)
+            }
             Self::Audited { record, .. } => AuditRecord::clone(record),
         }
     }

@@ -72,6 +72,7 @@ impl Command {
                 )
             }
             Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
+            Self::IfUnchanged { command, .. } => command.in_words(),
             Self::Cluster(change) => change.in_words(|node| machine_label(node, None)),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
@@ -137,9 +138,9 @@ impl Command {
             | Self::App(_)
             | Self::Trust(_)
             | Self::Recovered { .. } => true,
-            Self::Ordered { command, .. } | Self::Audited { command, .. } => {
-                command.concerns_access()
-            }
+            Self::Ordered { command, .. }
+            | Self::Audited { command, .. }
+            | Self::IfUnchanged { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),
             Self::Begin(_)
             | Self::PutBucket { .. }

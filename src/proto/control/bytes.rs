@@ -11,7 +11,9 @@ use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 const ORDERED: u32 = 13;
 /// The variant number of [`Command::Audited`].
 const AUDITED: u32 = 39;
-/// How deeply these two commands may wrap another. A node that forwards a command adds no wrapper.
+/// The variant number of [`Command::IfUnchanged`].
+const IF_UNCHANGED: u32 = 45;
+/// How deeply these commands may wrap another. A node that forwards a command adds no wrapper.
 const NESTING_MAX: usize = 2;
 
 impl Command {
@@ -53,6 +55,10 @@ fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
         (AUDITED, rest) => {
             let (_, inner) =
                 postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest).ok()?;
+            Some(inner)
+        }
+        (IF_UNCHANGED, rest) => {
+            let (_, inner) = postcard::take_from_bytes::<u64>(rest).ok()?;
             Some(inner)
         }
         _ => None,
@@ -107,6 +113,24 @@ mod tests {
         };
         assert_eq!(
             Command::from_bytes(&long.to_bytes()),
+            Err(DecodeError::Content)
+        );
+    }
+
+    #[test]
+    fn a_conditional_command_counts_towards_the_nesting_limit() {
+        let conditional = |command| Command::IfUnchanged {
+            digest: u64::MAX,
+            command: Box::new(command),
+        };
+        let deepest = ordered(conditional(Command::Note));
+
+        assert_eq!(
+            Command::from_bytes(&deepest.to_bytes()),
+            Ok(deepest.clone())
+        );
+        assert_eq!(
+            Command::from_bytes(&conditional(deepest).to_bytes()),
             Err(DecodeError::Content)
         );
     }

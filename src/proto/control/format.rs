@@ -67,7 +67,7 @@ impl Command {
         // first command.
         let mut level = self.own_level();
         let mut current = self;
-        while let Self::Ordered { command, .. } | Self::Audited { command, .. } = current {
+        while let Some(command) = current.inner() {
             level = level.max(command.own_level());
             current = command;
         }
@@ -80,6 +80,7 @@ impl Command {
         if matches!(
             self,
             Self::BeginBranch { .. }
+                | Self::IfUnchanged { .. }
                 | Self::Restore(_)
                 | Self::App(AppCommand::Declare { .. } | AppCommand::StartArchives(_))
                 | Self::Site(SiteCommand::FollowClock { .. })
@@ -96,11 +97,7 @@ impl Command {
 
     /// The format to which this command raises the cluster.
     pub fn raises_to(&self) -> Option<&Format> {
-        if let Self::Ordered { command, .. } | Self::Audited { command, .. } = self {
-            return command.raises_to();
-        }
-
-        if let Self::RaiseLevel(format) = self {
+        if let Self::RaiseLevel(format) = self.innermost() {
             Some(format)
         } else {
             None

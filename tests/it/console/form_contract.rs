@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
+
 use crate::support::Reply;
 use crate::support::crawl::{button, crawl, route_of};
 use crate::support::data_pages::between;
@@ -166,6 +168,15 @@ const VALID_INPUT: &[(&str, &[(&str, &str)])] = &[
     ("/tasks", &[("name", "fresh"), ("every", "400d")]),
 ];
 
+fn with_valid_input(route: &str, mut form: Submission) -> Submission {
+    let inputs = VALID_INPUT.iter().filter(|(its, _)| *its == route);
+    for (name, value) in inputs.flat_map(|(_, fields)| *fields) {
+        form.fields.retain(|(known, _)| known != name);
+        form.fields.push(((*name).to_owned(), (*value).to_owned()));
+    }
+    form
+}
+
 /// These end the session or the node, or wait for the fixture's silent server.
 fn is_skipped(found: &Found) -> bool {
     [
@@ -187,23 +198,13 @@ async fn a_reload_after_a_success_changes_nothing() {
     let mut successes = 0;
 
     for Found {
-        url,
-        mut form,
-        route,
-        ..
+        url, form, route, ..
     } in find_forms(&fixture)
         .await
         .into_iter()
         .filter(|found| !is_skipped(found))
     {
-        for (name, value) in VALID_INPUT
-            .iter()
-            .filter(|(its, _)| *its == route)
-            .flat_map(|(_, fields)| *fields)
-        {
-            form.fields.retain(|(known, _)| known != name);
-            form.fields.push(((*name).to_owned(), (*value).to_owned()));
-        }
+        let form = with_valid_input(route, form);
 
         // A browser repeats the request of the page that it shows, so that must never be the
         // `POST`.
@@ -314,6 +315,56 @@ const EDITS: &[(&str, &str, [Field; 2])] = &[
         [("call", "http://127.0.0.1:9/theirs"), ("cron", "0 4 1 1 *")],
     ),
 ];
+
+/// Submits both forms at once, and returns how many were accepted.
+async fn race(fixture: &Fixture, forms: [Submission; 2]) -> usize {
+    let replies = join_all(forms.iter().map(|form| fixture.admin.submit(form))).await;
+    replies.iter().filter(|reply| reply.status == 303).count()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_simultaneous_edits_one_is_refused() {
+    let fixture = Fixture::start().await;
+    crate::support::call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
+    let mut faults = Vec::new();
+
+    // A map has no conditional writes: its kind promises that the later one wins.
+    let conditional = EDITS.iter().filter(|(url, ..)| !url.contains("/fields?"));
+
+    for (url, label, [theirs, mine]) in conditional {
+        let mut opened = button(url, &fixture.admin.page(url).await, label);
+        if *url == "/application" {
+            opened = opened.with("secret", "a b");
+        }
+        // Settings are saved one by one, so only two edits of the same one conflict.
+        let mine = if *url == "/settings/backups" {
+            (theirs.0, "4")
+        } else {
+            *mine
+        };
+
+        let edits = [*theirs, mine].map(|(name, value)| opened.clone().with(name, value));
+        let accepted = race(&fixture, edits).await;
+        if accepted != 1 {
+            faults.push(format!("{label} on {url} accepted {accepted}"));
+        }
+    }
+
+    assert_eq!(faults, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_simultaneous_creations_of_one_name_one_is_refused() {
+    let fixture = Fixture::start().await;
+    let forms = find_forms(&fixture).await;
+
+    for route in ["/settings/users", "/sinks", "/tasks"] {
+        let found = forms.iter().find(|found| found.route == route).unwrap();
+        let form = with_valid_input(route, found.form.clone());
+
+        assert_eq!(race(&fixture, [form.clone(), form]).await, 1, "{route}");
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_over_a_newer_change_is_refused_once() {

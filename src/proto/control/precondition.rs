@@ -1,0 +1,172 @@
+//! Turns a command that replaces a definition into a compare-and-set, so that an edit cannot undo a
+//! concurrent change.
+//!
+//! Every node must compute the same digest, whatever its release. A digest therefore covers only
+//! stored forms, and what it covers for a command never changes.
+
+use serde::Serialize;
+
+use super::fleets::FleetCommand;
+use super::rejection::Reason;
+use super::schemas::SchemaCommand;
+use super::{Applied, Command, Refused, State};
+use crate::app::AppCommand;
+use crate::change_log::sink::SinkCommand;
+use crate::sources::state::SourceCommand;
+use crate::tasks::state::TaskCommand;
+use ringfort_base::{checksum, codec};
+
+impl Command {
+    /// Makes this command fail unless the value that it replaces is still as in `base`. A command
+    /// that replaces no definition stays unconditional.
+    #[must_use]
+    pub fn if_unchanged_since(self, base: &State) -> Self {
+        match base.digest_of_replaced(&self) {
+            Some(digest) => Self::IfUnchanged {
+                digest,
+                command: Box::new(self),
+            },
+            None => self,
+        }
+    }
+}
+
+impl State {
+    pub(super) fn apply_if_unchanged(
+        &mut self,
+        digest: u64,
+        command: Command,
+    ) -> Result<Applied, Refused> {
+        if self.digest_of_replaced(&command) != Some(digest) {
+            return Err(Reason::VersionChanged.because("somebody changed this at the same time"));
+        }
+        self.apply(command)
+    }
+
+    /// The digest of the value that a command would replace, or of its absence. It leaves out what
+    /// changes without an operator, such as the runs of a task.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "no other command replaces a definition"
+    )]
+    fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
+        let sections = &self.sections;
+
+        Some(match command {
+            Command::PutBucket { name, .. }
+            | Command::Schema(
+                SchemaCommand::PutMap { name, .. } | SchemaCommand::PutByPrefix { name, .. },
+            ) => digest(&self.buckets.get(name).map(|it| (it.id, &it.definition))),
+            Command::PutUser { name, .. } | Command::SetScopes { name, .. } => {
+                digest(&self.users.get(name).map(|user| &user.scopes))
+            }
+            // An edit sets the groups before the scopes, so it is refused before it sets either.
+            Command::SetGroups { name, .. } => {
+                let scopes = self.users.get(name).map(|user| &user.scopes);
+                digest(&(scopes, self.groups_of(name)))
+            }
+            // The same holds for a fleet's definition and its volume.
+            Command::Fleet(FleetCommand::Put { name, .. }) => {
+                let definition = sections.fleets.get(name).map(|fleet| &fleet.definition);
+                digest(&(definition, self.fleet_volume(name)))
+            }
+            Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
+                digest(&self.fleet_volume(name))
+            }
+            Command::Task(TaskCommand::Put { name, .. }) => {
+                digest(&self.tasks.all.get(name).map(|task| &task.definition))
+            }
+            Command::Source(
+                SourceCommand::Put { name, .. } | SourceCommand::PutTable { name, .. },
+            ) => {
+                let source = sections.sources.get(name).map(|source| &source.definition);
+                let task = self.tasks.all.get(name).map(|task| &task.definition);
+                digest(&(source.map(|it| (it, &it.table)), task))
+            }
+            Command::Sink(
+                SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. },
+            ) => {
+                let sink = sections.sinks.by_name.get(name);
+                digest(&sink.map(|it| (&it.definition, Vec::from_iter(it.feeds.keys()))))
+            }
+            Command::App(AppCommand::SetServer { name, .. }) => {
+                digest(&sections.app.servers.get(name))
+            }
+            Command::Set(changes) => {
+                let values = changes.keys().map(|key| sections.settings.get(key));
+                digest(&Vec::from_iter(values))
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn digest(value: &impl Serialize) -> u64 {
+    let mut bytes = Vec::new();
+    codec::append(&mut bytes, value);
+    checksum::sha256_u64(&[&bytes])
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::control::format::Level;
+    use crate::control::rejection::Reason;
+    use crate::control::secret::Secret;
+    use crate::control::{Applied, Command, Refused, State};
+    use ringfort_base::codec;
+
+    fn state() -> State {
+        let mut state = State::default();
+        state.sections.format = Level::FOUR.format();
+        state
+    }
+
+    fn set(key: &str, value: &str) -> Command {
+        Command::Set([(key.to_owned(), Some(Secret::new(value.to_owned())))].into())
+    }
+
+    #[test]
+    fn of_two_edits_of_one_value_the_second_is_refused() {
+        let base = state();
+        let mut state = base.clone();
+        state
+            .apply(set("a", "1").if_unchanged_since(&base))
+            .unwrap();
+        let after_first = state.clone();
+
+        let refused = state.apply(set("a", "2").if_unchanged_since(&base));
+
+        assert!(matches!(
+            refused,
+            Err(Refused::Rejected {
+                reason: Reason::VersionChanged,
+                ..
+            })
+        ));
+        assert_eq!(state, after_first);
+    }
+
+    #[test]
+    fn a_change_of_another_value_is_no_conflict() {
+        let base = state();
+        let mut state = base.clone();
+        state.apply(set("a", "1")).unwrap();
+
+        let applied = state.apply(set("b", "2").if_unchanged_since(&base));
+
+        assert_eq!(applied, Ok(Applied::Changed));
+    }
+
+    #[test]
+    fn golden_bytes_of_a_conditional_command() {
+        let mut base = state();
+        base.apply(set("a", "1")).unwrap();
+
+        let command = set("a", "2").if_unchanged_since(&base);
+
+        assert_eq!(
+            codec::hex(&command.to_bytes()),
+            "2dcafb9b98a5a7cee04f1e010161010132"
+        );
+    }
+}
