@@ -22,13 +22,14 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 
-/// Maximum age of the figures on a page: a little less than the refresh interval of live pages.
-const ACTIVITY_FRESH: Duration = Duration::from_secs(4);
+/// The maximum age of the figures on a page. It is a little less than the refresh interval of live
+/// pages.
+const ACTIVITY_AGE_MAX: Duration = Duration::from_secs(4);
 /// How long a page waits for fresh figures before it shows the previous ones.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Timeline entries that charts mark, because they may explain a change in a line.
-const MARKED: [Kind; 6] = [
+const MARKED_KINDS: [Kind; 6] = [
     Kind::NodeStarted,
     Kind::MemberDown,
     Kind::MemberUp,
@@ -40,29 +41,31 @@ const MARKED: [Kind; 6] = [
 /// Recent activity of all machines.
 #[derive(Debug, Clone, Default)]
 pub struct Activity {
-    /// Only the machines that answered.
+    /// The activity of each machine that responded.
     pub machines: BTreeMap<NodeId, MachineActivity>,
-    /// Oldest first.
+    /// The events that charts mark, oldest first.
     pub changes: Vec<Change>,
     pub sizes: BTreeMap<BucketId, BucketSize>,
-    /// Partitions whose content nobody has counted yet.
+    /// The number of partitions that `sizes` does not cover.
     pub uncounted: usize,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct MachineActivity {
-    /// Oldest first.
+    /// The samples of the requested range, oldest first.
     pub samples: Vec<Sample>,
     /// The last minute as one sample.
     pub minute: Option<Sample>,
 }
 
+/// A timeline entry that charts mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub at_ms: u64,
     pub text: String,
 }
 
+/// Collects the [`Activity`] of all machines, and caches it for each range.
 pub struct Activities {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -93,43 +96,51 @@ impl Activities {
     /// The activity as of a few seconds ago. The caller that triggers a refresh waits briefly for
     /// it.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
-        let known = self.cache.lock().get(&range).cloned();
-        let fresh = if range == Range::Fine {
-            ACTIVITY_FRESH
+        let cached = self.cache.lock().get(&range).cloned();
+        let age_max = if range == Range::Fine {
+            ACTIVITY_AGE_MAX
         } else {
-            ACTIVITY_FRESH * 5
+            ACTIVITY_AGE_MAX * 5
         };
-        if let Some((_, known)) = known.as_ref().filter(|(begun, _)| begun.elapsed() < fresh) {
-            return Arc::clone(known);
+        if let Some((started, activity)) = &cached
+            && started.elapsed() < age_max
+        {
+            return Arc::clone(activity);
         }
-        let before = known.map(|(_, known)| known).unwrap_or_default();
-        // Concurrent callers get the previous result.
+
+        let previous = cached.map(|(_, activity)| activity).unwrap_or_default();
+        // Renew the cache entry first, so that concurrent callers get the previous result and start
+        // no refresh of their own.
         self.cache
             .lock()
-            .insert(range, (time::mono(), Arc::clone(&before)));
-        let asking = worker::spawn("looking at all machines", self.clone().look_at_all(range));
-        match tokio::time::timeout(ACTIVITY_TIMEOUT, asking).await {
-            Ok(Ok(now)) => now,
-            Ok(Err(_)) | Err(_) => before,
+            .insert(range, (time::mono(), Arc::clone(&previous)));
+
+        let refresh = worker::spawn(
+            "looking at all machines",
+            self.clone().collect_from_all(range),
+        );
+        match tokio::time::timeout(ACTIVITY_TIMEOUT, refresh).await {
+            Ok(Ok(activity)) => activity,
+            Ok(Err(_)) | Err(_) => previous,
         }
     }
 
-    /// Like [`Self::recent`], but always collects, and waits for every machine that answers.
-    pub(super) async fn look_at_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
-        let begun = time::mono();
+    /// Like [`Self::recent`], but always collects, and waits for every machine that responds.
+    pub(super) async fn collect_from_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
+        let started = time::mono();
         let me = self.cluster.who.node;
         let span = range.span();
-        let mut asked: BTreeMap<NodeId, Partitions> = self
+        let mut partitions_by_node: BTreeMap<NodeId, Partitions> = self
             .cluster
             .live()
             .into_iter()
             .map(|node| (node, Partitions::default()))
             .collect();
-        asked.entry(me).or_default();
-        let all = PartitionId::all().count();
+        partitions_by_node.entry(me).or_default();
 
-        // Only the first owners of a partition hold every bucket.
-        let fewest = self
+        // Choose one owner to count each partition. Only the first owners hold every bucket, so
+        // this node counts a partition itself if it is one of them.
+        let replicas_min = self
             .control
             .state()
             .user_buckets()
@@ -137,21 +148,29 @@ impl Activities {
             .min();
         for (partition, assignment) in self.control.state().layout.assignments() {
             let owners = &assignment.now.owners;
-            let counts = owners
+            let counting_owner = owners
                 .iter()
-                .take(fewest.unwrap_or(usize::MAX))
+                .take(replicas_min.unwrap_or(usize::MAX))
                 .find(|owner| **owner == me)
-                .or_else(|| owners.iter().find(|owner| asked.contains_key(owner)));
-            if let Some(partitions) = counts.and_then(|owner| asked.get_mut(owner)) {
+                .or_else(|| {
+                    owners
+                        .iter()
+                        .find(|owner| partitions_by_node.contains_key(owner))
+                });
+            if let Some(partitions) =
+                counting_owner.and_then(|owner| partitions_by_node.get_mut(owner))
+            {
                 partitions.insert(partition);
             }
         }
-        let of_one = |(node, partitions)| self.ask(node, span.as_secs(), partitions);
+
+        let query_node =
+            |(node, partitions)| self.request_activity(node, span.as_secs(), partitions);
         let mut activity = Activity {
-            uncounted: all,
+            uncounted: PartitionId::all().count(),
             ..Activity::default()
         };
-        for (node, found) in join_all(asked.into_iter().map(of_one)).await {
+        for (node, found) in join_all(partitions_by_node.into_iter().map(query_node)).await {
             let Some(ActivityFound {
                 samples,
                 minute,
@@ -161,10 +180,11 @@ impl Activities {
             else {
                 continue;
             };
+
             activity.uncounted = activity.uncounted.saturating_sub(counted as usize);
-            sizes
-                .into_iter()
-                .for_each(|(bucket, size)| activity.sizes.entry(bucket).or_default().add(size));
+            for (bucket, size) in sizes {
+                activity.sizes.entry(bucket).or_default().add(size);
+            }
             let minute = kept::unseal(&minute.0).pop();
             activity.machines.insert(
                 node,
@@ -174,6 +194,9 @@ impl Activities {
                 },
             );
         }
+
+        // A bucket of files keeps their contents in a bucket of chunks, so show those bytes as its
+        // own.
         let state = self.control.state();
         for (_, bucket) in state.user_buckets() {
             if let Some(chunks) = state
@@ -183,11 +206,12 @@ impl Activities {
                 activity.sizes.entry(bucket.id).or_default().bytes = chunks.bytes;
             }
         }
+
         activity.changes = self.changes_since(span).await;
         let activity = Arc::new(activity);
         self.cache
             .lock()
-            .insert(range, (begun, Arc::clone(&activity)));
+            .insert(range, (started, Arc::clone(&activity)));
         activity
     }
 
@@ -196,9 +220,9 @@ impl Activities {
             .timeline
             .local_entries((WallTime::now() - span).as_millis())
             .await;
-        let marked = entries
-            .into_iter()
-            .filter(|entry| Kind::named(&entry.kind).is_some_and(|kind| MARKED.contains(&kind)));
+        let marked = entries.into_iter().filter(|entry| {
+            Kind::named(&entry.kind).is_some_and(|kind| MARKED_KINDS.contains(&kind))
+        });
         marked
             .map(|entry| Change {
                 at_ms: entry.at_ms(),
@@ -208,7 +232,7 @@ impl Activities {
     }
 
     /// This node's response to an activity request.
-    pub fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
+    pub fn activity_response(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL
             .into_iter()
             .find(|range| range.span().as_secs() >= span_s)
@@ -223,7 +247,7 @@ impl Activities {
         }))
     }
 
-    async fn ask(
+    async fn request_activity(
         &self,
         node: NodeId,
         span_s: u64,
@@ -233,7 +257,7 @@ impl Activities {
         match self
             .cluster
             .diagnose_one(node, &request, async {
-                self.activity_to_tell(span_s, partitions)
+                self.activity_response(span_s, partitions)
             })
             .await
         {

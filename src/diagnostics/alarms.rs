@@ -69,7 +69,8 @@ const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
 /// A transfer without progress for this long is stuck. It is a hundred times what an empty
 /// partition takes.
 const TRANSFER_STUCK: Duration = Duration::from_secs(60);
-/// Alarms in one response to another node: enough for every code on each of many machines.
+/// The most alarms in one response to another node. It is enough for every code on each of many
+/// machines.
 const RESPONSE_ALARMS_MAX: usize = 256;
 /// A disk that will be full within this time raises an alarm. It leaves a working day to act.
 const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
@@ -78,6 +79,7 @@ const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug, Default)]
 struct ReportedDamage {
     times: u64,
+    /// Whether the count rose between the last two checks.
     has_grown: bool,
 }
 
@@ -86,9 +88,11 @@ struct ReportedDamage {
 pub struct ReportedAlarm {
     /// The alarm as the first node in `told_by` reports it.
     pub alarm: AlarmDocument,
+    /// The nodes that report the alarm.
     pub told_by: Vec<NodeId>,
 }
 
+/// The alarms of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarms")]
 pub struct AllAlarms {
@@ -112,22 +116,22 @@ pub struct Alarms {
     refusals: Arc<Refusals>,
     durability: Arc<Durability>,
     handoff: Arc<Handoff>,
-    ends: Arc<PeerExits>,
+    peer_exits: Arc<PeerExits>,
     membership: Arc<Membership>,
     black_box: Arc<BlackBox>,
     sampler: Arc<Sampler>,
     clients: Arc<ClientCounter>,
     board: Mutex<Board>,
     /// Measures how long incoming handoff has made no progress.
-    still: Mutex<Stall>,
+    handoff_stall: Mutex<Stall>,
     damage: Mutex<ReportedDamage>,
-    /// Dropped log lines at the last check.
+    /// The number of dropped log lines at the last check.
     dropped_log_lines: Mutex<u64>,
-    held_back: Mutex<CpuThrottling>,
+    cpu_throttling: Mutex<CpuThrottling>,
     refused_threads: Mutex<RefusedThreads>,
-    faults: Mutex<PageFaults>,
+    page_faults: Mutex<PageFaults>,
     /// Why there is no local control socket.
-    no_socket: OnceLock<String>,
+    no_socket_reason: OnceLock<String>,
     first_gossiped: Mutex<gossiped::FirstReported>,
 }
 
@@ -142,7 +146,7 @@ impl Alarms {
         refusals: Arc<Refusals>,
         durability: Arc<Durability>,
         handoff: Arc<Handoff>,
-        ends: Arc<PeerExits>,
+        peer_exits: Arc<PeerExits>,
         membership: Arc<Membership>,
         black_box: Arc<BlackBox>,
         sampler: Arc<Sampler>,
@@ -160,19 +164,19 @@ impl Alarms {
             refusals,
             durability,
             handoff,
-            ends,
+            peer_exits,
             membership,
             black_box,
             sampler,
             clients,
             board: Mutex::default(),
-            still: Mutex::default(),
+            handoff_stall: Mutex::default(),
             damage: Mutex::default(),
             dropped_log_lines: Mutex::default(),
-            held_back: Mutex::default(),
+            cpu_throttling: Mutex::default(),
             refused_threads: Mutex::default(),
-            faults: Mutex::default(),
-            no_socket: OnceLock::default(),
+            page_faults: Mutex::default(),
+            no_socket_reason: OnceLock::default(),
             first_gossiped: Mutex::default(),
         }
     }
@@ -180,17 +184,17 @@ impl Alarms {
     /// The current alarms, including those that peers gossip about themselves. Causes precede their
     /// consequences, and the worst come first.
     pub fn list(&self) -> Vec<Alarm> {
-        self.merged(self.unmerged_alarms())
+        self.merge_shared_alarms(self.unmerged_alarms())
     }
 
     /// Like [`Self::list`], but requests the details from the peers, so that alarms with different
     /// causes are not merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
-        self.merged(self.with_causes(self.unmerged_alarms()).await)
+        self.merge_shared_alarms(self.with_causes(self.unmerged_alarms()).await)
     }
 
-    /// Like [`Self::list`]. It asks the other machines only for alarms whose code does not say what
-    /// they are about.
+    /// Like [`Self::list`], but requests the details from the peers if an alarm's code does not
+    /// identify the affected resource or cause.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -222,6 +226,7 @@ impl Alarms {
             steady_ms: SteadyTime::now().as_millis(),
             wall_ms: WallTime::now().as_millis(),
         };
+
         let mut board = self.board.lock();
         board.update(found, now);
         let raised = board.alarms();
@@ -242,7 +247,8 @@ impl Alarms {
             .await
         {
             let alarms = match response.found {
-                // It takes the machines that refuse it for down.
+                // Skip a node whose release is too old. The other machines refuse it, so it wrongly
+                // reports them as down.
                 Ok(_) if self.cluster.is_unsupported(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
@@ -262,8 +268,8 @@ impl Alarms {
 
         all.add_gossiped(self.gossiped_alarms());
         all.drop_refuted();
-        self.note_cluster_wide_in(&mut all);
-        self.merge_shared_of_all(&mut all);
+        self.note_cluster_wide_collected(&mut all);
+        self.merge_shared_collected(&mut all);
         all
     }
 
@@ -277,11 +283,13 @@ impl Alarms {
         DiagnosisResponse::Alarms(encoded.map(|encoded| Blob(encoded.into())).collect())
     }
 
+    /// Runs all checks: first those of this node, then those of the cluster.
     fn findings(&self) -> Vec<Finding> {
-        let mut found = self.findings_of_the_disk();
+        let mut found = self.disk_findings();
         found.extend(self.missing_file());
-        found.extend(self.findings_of_the_store());
-        found.extend(self.findings_of_the_process());
+        found.extend(self.store_findings());
+        found.extend(self.process_findings());
+
         let (token_refusals, others): (Vec<_>, Vec<_>) = self
             .refusals
             .failing_groups()
@@ -289,15 +297,17 @@ impl Alarms {
             .partition(RefusalView::is_caused_by_token);
         found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
+
         found.extend(self.config_refused());
         found.extend(self.divergence_finding());
-        found.extend(self.findings_of_this_node());
+        found.extend(self.node_findings());
         found.extend(
             self.subsystems
                 .iter()
-                .flat_map(|subsystem| subsystem.own_findings(self.me())),
+                .flat_map(|subsystem| subsystem.own_findings(self.own_subject())),
         );
 
+        // Name this machine in each finding about it, because other nodes show the finding too.
         let who = &self.cluster.who;
         let name = self
             .control
@@ -308,13 +318,13 @@ impl Alarms {
             .clone();
         for finding in found
             .iter_mut()
-            .filter(|finding| finding.key.subject == self.me())
+            .filter(|finding| finding.key.subject == self.own_subject())
         {
             finding.cause.insert_str(0, &machine_prefix(&name));
             finding.facts.machine = Some(name.clone());
         }
 
-        found.extend(self.findings_of_the_cluster());
+        found.extend(self.cluster_findings());
         found.extend(
             self.subsystems
                 .iter()
@@ -323,27 +333,27 @@ impl Alarms {
         found
     }
 
-    fn me(&self) -> Subject {
+    fn own_subject(&self) -> Subject {
         Subject::Node(self.cluster.who.node)
     }
 
-    /// This node at the start of a sentence.
+    /// This node's label, capitalized for the start of a sentence.
     fn own_label(&self) -> String {
         quorum::node_label(&self.control.state(), self.cluster.who.node)
     }
 
-    fn findings_of_the_disk(&self) -> Vec<Finding> {
+    fn disk_findings(&self) -> Vec<Finding> {
         let Health {
             space,
             disk_full,
             gone,
             ..
         } = self.disk.health();
-        let me = self.me();
+        let subject = self.own_subject();
         let data_dir = self.disk.dir().display();
         let mut found = Vec::new();
         if let Some(gone) = gone {
-            found.push(roots::missing_directory(&gone, me));
+            found.push(roots::missing_directory(&gone, subject));
         }
 
         if let Some(left) = space.and_then(|space| space.short_of_files()) {
@@ -356,7 +366,7 @@ impl Alarms {
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
-            found.push(Finding::new(Code::DiskFull, me, cause, to_do));
+            found.push(Finding::new(Code::DiskFull, subject, cause, to_do));
         } else if disk_full {
             let free = mib(space.map_or(0, |space| space.free));
             let reserve = mib(self.disk.reserve());
@@ -368,7 +378,7 @@ impl Alarms {
                 "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
                  Writes then work again by themselves."
             );
-            found.push(Finding::new(Code::DiskFull, me, cause, to_do));
+            found.push(Finding::new(Code::DiskFull, subject, cause, to_do));
         }
 
         if let Forecast::In {
@@ -389,12 +399,12 @@ impl Alarms {
             let to_do = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
             );
-            found.push(Finding::new(Code::DiskForecast, me, cause, to_do));
+            found.push(Finding::new(Code::DiskForecast, subject, cause, to_do));
         }
 
         if let Some(slow) = self.slow_disk() {
             let to_do = "Look at the disk and at what else uses it. Every write waits for it.";
-            found.push(Finding::new(Code::SlowDisk, me, slow, to_do));
+            found.push(Finding::new(Code::SlowDisk, subject, slow, to_do));
         }
         found
     }
@@ -406,14 +416,18 @@ impl Alarms {
             .stats()
             .began_ms
             .load(Ordering::Relaxed);
-        let hangs = SteadyTime::from_millis(began_ms).elapsed();
-        if began_ms > 0 && hangs > SYNC_HUNG_AFTER {
+        let sync_duration = SteadyTime::from_millis(began_ms).elapsed();
+        if began_ms > 0 && sync_duration > SYNC_HUNG_AFTER {
             return Some(format!(
                 "The disk has not finished writing for {} s.",
-                hangs.as_secs()
+                sync_duration.as_secs()
             ));
         }
+
         let p99_ms = self.sampler.slow_sync_ms()?;
+
+        // A process that lacks processor time also measures slow syncs, so do not blame the disk
+        // then.
         let (late_percent, _) = self.membership.lateness();
         if late_percent >= LATE_PERCENT {
             return None;
@@ -424,8 +438,8 @@ impl Alarms {
         ))
     }
 
-    fn findings_of_the_store(&self) -> Vec<Finding> {
-        let me = self.me();
+    fn store_findings(&self) -> Vec<Finding> {
+        let subject = self.own_subject();
         let mut found = Vec::new();
         let progress = self.store.progress();
         if let Some(failure) = progress.failure() {
@@ -434,7 +448,7 @@ impl Alarms {
                 false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
-            found.push(Finding::new(Code::IndexFailed, me, cause, to_do));
+            found.push(Finding::new(Code::IndexFailed, subject, cause, to_do));
         }
 
         if self.disk.health().index_slow {
@@ -444,7 +458,7 @@ impl Alarms {
             );
             found.push(Finding::new(
                 Code::IndexSlow,
-                me,
+                subject,
                 cause,
                 "Look at the disk.",
             ));
@@ -457,7 +471,7 @@ impl Alarms {
             );
             found.push(Finding::new(
                 Code::IndexBehind,
-                me,
+                subject,
                 cause,
                 "Write more slowly, or add machines.",
             ));
@@ -494,14 +508,20 @@ impl Alarms {
             true => "The other machines serve it, unless its bucket has only one copy.",
             false => "This machine has the only copy.",
         };
+
         let cause = format!("Stored data cannot be read ({location}). {copies}");
         let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends a minute after the repair.";
-        Some(Finding::new(Code::CorruptRecord, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::CorruptRecord,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
-    fn findings_of_this_node(&self) -> Vec<Finding> {
-        let me = self.me();
+    fn node_findings(&self) -> Vec<Finding> {
+        let subject = self.own_subject();
         let mut found = self.duplicate_node_findings();
         if let Some(LossView {
             why: Some(why),
@@ -524,14 +544,14 @@ impl Alarms {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
-            found.push(Finding::new(Code::Recovering, me, cause, to_do));
+            found.push(Finding::new(Code::Recovering, subject, cause, to_do));
         }
 
         if let Some(why) = self.control.departure_reason.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
             let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";
-            found.push(Finding::new(Code::Removed, me, cause, to_do));
+            found.push(Finding::new(Code::Removed, subject, cause, to_do));
         }
 
         if let Some((cause, to_do)) = self
@@ -544,7 +564,7 @@ impl Alarms {
             let cause = format!("{cause}.");
             found.push(Finding::new(
                 Code::CertificateEnds,
-                me,
+                subject,
                 cause,
                 as_sentence(to_do),
             ));
@@ -567,6 +587,7 @@ impl Alarms {
         }
         *reported = flooded + lost + unshown;
 
+        let subject = self.own_subject();
         if unshown > 0 && flooded + lost == 0 {
             let cause = format!(
                 "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
@@ -574,7 +595,7 @@ impl Alarms {
             );
             let to_do =
                 "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
-            return Some(Finding::new(Code::LogDropped, self.me(), cause, to_do));
+            return Some(Finding::new(Code::LogDropped, subject, cause, to_do));
         }
 
         let cause = format!(
@@ -582,37 +603,45 @@ impl Alarms {
              {lost} for lack of room."
         );
         let to_do = "Look in its log for a line that comes again and again, and correct its cause.";
-        Some(Finding::new(Code::LogDropped, self.me(), cause, to_do))
+        Some(Finding::new(Code::LogDropped, subject, cause, to_do))
     }
 
     fn stuck_transfer(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
-        let left = if self.handoff.pause().is_some() {
+        let partitions_left = if self.handoff.pause().is_some() {
             0
         } else {
             progress.partitions
         };
-        let still_ms = self
-            .still
-            .lock()
-            .look(left, progress.bytes, SteadyTime::now().as_millis());
-        if still_ms < millis(TRANSFER_STUCK) {
+
+        let stalled_ms = self.handoff_stall.lock().look(
+            partitions_left,
+            progress.bytes,
+            SteadyTime::now().as_millis(),
+        );
+        if stalled_ms < millis(TRANSFER_STUCK) {
             return None;
         }
 
         let cause = format!(
-            "{left} parts of the data are to be copied to this machine, and nothing came for {} s.",
-            still_ms / 1000
+            "{partitions_left} parts of the data are to be copied to this machine, and nothing came for {} s.",
+            stalled_ms / 1000
         );
         let to_do = "Start the machines that are down. If none is, look for `handoff` in its log.";
-        Some(Finding::new(Code::TransferStuck, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::TransferStuck,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
-    /// Findings about other nodes and about the cluster as a whole.
-    pub(crate) fn findings_of_the_cluster(&self) -> Vec<Finding> {
+    /// Checks the other nodes and the cluster as a whole.
+    pub(crate) fn cluster_findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let mut found = self.quorum_findings(&state);
         found.extend(self.peer_findings(&state));
+
         if let Some(pause) = self.handoff.pause()
             && !is_synced(&state)
         {
@@ -629,6 +658,7 @@ impl Alarms {
                 to_do,
             ));
         }
+
         found.extend(self.clock_findings());
         found
     }
@@ -643,11 +673,11 @@ impl Alarms {
             .iter()
             .filter(|(_, member)| member.state != MemberState::Removed)
         {
-            if let Some(seen) = peer_status.get(node)
+            if let Some(peer) = peer_status.get(node)
                 && *node != self.cluster.who.node
             {
-                let exit_reason = self.ends.reported_exit(*node, seen);
-                if self.ends.is_rescued(*node, seen) {
+                let exit_reason = self.peer_exits.reported_exit(*node, peer);
+                if self.peer_exits.is_rescued(*node, peer) {
                     found.push(crash_loop(
                         *node,
                         member,
@@ -655,27 +685,35 @@ impl Alarms {
                     ));
                 }
 
-                let why = self.membership.reach.why(*node);
-                found.extend(links::broken_link(*node, member, seen, &own_label, &why));
+                let link_cause = self.membership.reach.why(*node);
+                found.extend(links::broken_link(
+                    *node,
+                    member,
+                    peer,
+                    &own_label,
+                    &link_cause,
+                ));
                 let (round_trip, throughput) = (
                     self.cluster.round_trip(*node),
                     self.control.group.throughput(*node),
                 );
                 found.extend(links::slow_link(
-                    *node, member, seen, &own_label, round_trip, throughput,
+                    *node, member, peer, &own_label, round_trip, throughput,
                 ));
-                let heard = seen.is_sending(SteadyTime::now().as_millis())
+
+                let is_sending = peer.is_sending(SteadyTime::now().as_millis())
                     || self.cluster.has_recent_traffic(*node);
                 let trouble = self.membership.reach.trouble(*node);
                 let evidence = members::PeerEvidence {
                     exit_reason,
                     trouble,
-                    is_sending: heard,
+                    is_sending,
                 };
-                found.extend(members::down_findings(*node, member, seen, evidence));
+                found.extend(members::down_findings(*node, member, peer, evidence));
+
                 let breaks = self.membership.reach.breaks(*node);
                 found.extend(links::flapping_link(
-                    *node, member, seen, &own_label, breaks,
+                    *node, member, peer, &own_label, breaks,
                 ));
                 suspicions.insert(*node, self.membership.suspicions(*node));
             }
@@ -699,45 +737,49 @@ impl Alarms {
         let me = self.cluster.who.node;
         let steady_ms = SteadyTime::now().as_millis();
         let wall_ms = WallTime::now().as_millis();
-        let ahead = |(node, seen): (&NodeId, &PeerState)| {
-            let its_ms = seen
-                .wall_ms(steady_ms)
-                .filter(|_| seen.status == Status::Up)?;
-            let ahead = i64::try_from(its_ms)
+
+        let clock_offset = |(node, peer): (&NodeId, &PeerState)| {
+            let peer_ms = peer.wall_ms(steady_ms)?;
+            if peer.status != Status::Up {
+                return None;
+            }
+
+            let ahead_ms = i64::try_from(peer_ms)
                 .ok()?
                 .saturating_sub(i64::try_from(wall_ms).ok()?);
-            Some((*node, ahead))
+            Some((*node, ahead_ms))
         };
-        let clocks: Vec<(NodeId, i64)> = self
+        let offsets: Vec<(NodeId, i64)> = self
             .cluster
             .peer_status()
             .iter()
-            .filter_map(ahead)
+            .filter_map(clock_offset)
             .chain([(me, 0)])
             .collect();
 
-        let jumped = self
+        let jump_finding = self
             .clock
             .jumped_ms()
             .map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
-        let has_jump_finding = |node| node == me && jumped.is_some();
-        let wrong = judge::skewed(&clocks, me);
-        let mine_ms = wrong
+
+        let has_jump_finding = |node| node == me && jump_finding.is_some();
+        let skewed = judge::skewed(&offsets, me);
+        let own_behind_ms = skewed
             .iter()
             .find(|(node, _)| *node == me)
-            .map_or(0, |(_, off_ms)| off_ms.saturating_neg());
+            .map_or(0, |(_, offset_ms)| offset_ms.saturating_neg());
         self.cluster
             .behind_ms
-            .store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
+            .store(u64::try_from(own_behind_ms).unwrap_or(0), Ordering::Relaxed);
 
-        let wrong = wrong
+        let skewed = skewed
             .into_iter()
             .filter(|(node, _)| !has_jump_finding(*node));
         let state = self.control.state();
-        let mut found: Vec<Finding> = wrong
-            .map(|(node, off_ms)| clock_skew(&state, node, off_ms))
+        let mut found: Vec<Finding> = skewed
+            .map(|(node, offset_ms)| clock_skew(&state, node, offset_ms))
             .collect();
-        found.extend(jumped);
+        found.extend(jump_finding);
         found
     }
 }
@@ -748,9 +790,10 @@ impl AllAlarms {
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
-            let follows = alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
+            let follows_from_vanished =
+                alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
             let reports_gone = alarm.code == Code::MemberVanished.name()
-                || follows && alarm.code == Code::MemberDown.name();
+                || follows_from_vanished && alarm.code == Code::MemberDown.name();
             !reports_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
         });
     }
@@ -762,10 +805,10 @@ impl AllAlarms {
             return;
         };
 
-        let same = |other: &&mut ReportedAlarm| {
+        let is_same_alarm = |other: &&mut ReportedAlarm| {
             other.alarm.code == alarm.code && other.alarm.subject == alarm.subject
         };
-        match self.alarms.iter_mut().find(same) {
+        match self.alarms.iter_mut().find(is_same_alarm) {
             Some(known) => known.told_by.push(node),
             None => self.alarms.push(ReportedAlarm {
                 alarm,
@@ -784,9 +827,9 @@ fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     Finding::new(Code::CrashLoop, Subject::Node(node), cause, to_do)
 }
 
-fn clock_skew(state: &State, node: NodeId, off_ms: i64) -> Finding {
-    let seconds = off_ms.unsigned_abs() / 1000;
-    let direction = if off_ms > 0 { "ahead of" } else { "behind" };
+fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
+    let seconds = offset_ms.unsigned_abs() / 1000;
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
     let cause = format!(
         "The clock of {} is {seconds} s {direction} the others. {} s are allowed.",
         state.machine_label(node),
@@ -801,12 +844,12 @@ fn clock_skew(state: &State, node: NodeId, off_ms: i64) -> Finding {
 }
 
 fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
-    let (direction, harm) = if jumped_ms > 0 {
+    let (direction, consequence) = if jumped_ms > 0 {
         let days = CLOCK_BELIEVED_AFTER.as_secs() / 86_400;
-        let kept = format!(
+        let recovery = format!(
             "values that seem to have expired then come back, because nothing is deleted for {days} days"
         );
-        ("forward", kept)
+        ("forward", recovery)
     } else {
         (
             "back",
@@ -820,7 +863,7 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     );
     let to_do = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
-                         {harm}."
+                         {consequence}."
     );
     Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
 }

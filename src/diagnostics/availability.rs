@@ -36,15 +36,17 @@ use ringfort_runtime::telemetry::Gauge;
 const TICK: Duration = Duration::from_secs(1);
 /// A longer gap between two checks means that the process was frozen or asleep and observed
 /// nothing.
-const AWAY_MS: u64 = 5000;
+const CHECK_GAP_MS_MAX: u64 = 5000;
 /// How often the record is saved. A machine that is killed loses at most this much of it.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long the overview, which is drawn every second, reuses one result.
 const CACHE_TTL: Duration = Duration::from_secs(10);
+/// The most outages that a view lists.
 const OUTAGES_MAX: usize = 200;
 /// A machine with one of these alarms accepts no writes.
 const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
 
+/// Records when all data could be read and written through this machine.
 pub struct Availability {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -56,6 +58,7 @@ pub struct Availability {
     cached: Mutex<Option<(Instant, AvailabilityView)>>,
 }
 
+/// How much of the time the cluster was available, and its outages.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Availability")]
 pub struct AvailabilityView {
@@ -65,7 +68,9 @@ pub struct AvailabilityView {
     pub since: String,
     #[schemars(transform = schema::time)]
     pub until: String,
+    /// The total downtime in seconds.
     pub down_s: u64,
+    /// The number of outages, including those that `outages` omits.
     pub outage_count: usize,
     /// The outages, newest first.
     pub outages: Vec<OutageView>,
@@ -73,6 +78,7 @@ pub struct AvailabilityView {
     pub unanswered: Vec<Unanswered>,
 }
 
+/// A period in which some data could not be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OutageView {
     #[schemars(transform = schema::time)]
@@ -85,15 +91,16 @@ pub struct OutageView {
 impl fmt::Display for AvailabilityView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Availability since {}: {} %.", self.since, self.percent)?;
-        self.outages.iter().try_for_each(|it| {
+        for outage in &self.outages {
             writeln!(
                 f,
                 "Outage at {}, for {}: {}.",
-                it.at,
-                lasting(it.seconds * 1000),
-                it.cause
-            )
-        })
+                outage.at,
+                lasting(outage.seconds * 1000),
+                outage.cause
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -123,16 +130,18 @@ impl Availability {
         }
     }
 
+    /// Checks the availability every second and saves the record, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut looked_at = None;
-        let mut saved = time::mono();
+        let mut last_check = None;
+        let mut last_save = time::mono();
         loop {
             let boot_time = BootTime::now();
             let now_ms = self.cluster.time_ms();
             let cause = self.outage_cause();
-            let was_watching = looked_at
-                .replace(boot_time)
-                .is_some_and(|before| boot_time.since(before) <= Duration::from_millis(AWAY_MS));
+
+            let was_watching = last_check.replace(boot_time).is_some_and(|previous| {
+                boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
+            });
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching {
                 Since::Watching
@@ -145,8 +154,8 @@ impl Availability {
             if self.stopping.has_begun() {
                 return self.record.save().await;
             }
-            if (is_new || saved.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
-                saved = time::mono();
+            if (is_new || last_save.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
+                last_save = time::mono();
             }
 
             tokio::select! {
@@ -161,6 +170,7 @@ impl Availability {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let health = self.disk.health();
+
         if state
             .unfinished_restores()
             .any(|restore| !restore.closed.is_empty())
@@ -171,12 +181,13 @@ impl Availability {
             return Some("a change log was full, so its bucket took no writes".to_owned());
         }
 
-        let cannot_write =
-            |node: &NodeId| match peer_status.get(node).and_then(|peer| peer.news.as_ref()) {
-                _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
-                news => news
-                    .is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
-            };
+        let cannot_write = |node: &NodeId| {
+            if *node == self.cluster.who.node {
+                return health.disk_full || health.keeps_nothing();
+            }
+            let news = peer_status.get(node).and_then(|peer| peer.news.as_ref());
+            news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code)))
+        };
         let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.cluster.serving().into_iter().partition(cannot_write);
         let margins = survives::survives(&state.layout, &writable, &state.user_numbers());
@@ -188,17 +199,19 @@ impl Availability {
             return None;
         }
 
-        let names = |wanted: &dyn Fn(&NodeId) -> bool| {
+        // Some requests lack a quorum, so name the machines that cause this.
+        let names = |is_included: &dyn Fn(&NodeId) -> bool| {
             let members = state
                 .members
                 .keys()
-                .filter(|node| wanted(node))
+                .filter(|node| is_included(node))
                 .filter_map(|node| state.member(*node));
             members
                 .map(|member| member.name.as_str())
                 .collect::<Vec<_>>()
                 .join(", ")
         };
+
         let parts = [
             (
                 names(&|node| !writable.contains(node) && !unwritable.contains(node)),
@@ -211,8 +224,8 @@ impl Availability {
         ];
         let parts: Vec<_> = parts
             .into_iter()
-            .filter(|(who, _)| !who.is_empty())
-            .map(|(who, what)| format!("{who} {what}"))
+            .filter(|(machines, _)| !machines.is_empty())
+            .map(|(machines, problem)| format!("{machines} {problem}"))
             .collect();
         Some(if parts.is_empty() {
             "too few copies were complete".to_owned()
@@ -267,6 +280,7 @@ impl Availability {
         {
             return view;
         }
+
         let view = self.view().await;
         *self.cached.lock() = Some((time::mono(), view.clone()));
         view

@@ -1,7 +1,8 @@
 //! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node
 //! sends new lines to its watchers: the next two nodes of the committed layout, preferring other
-//! zones. They store them under `blackbox/peers/NODE/LOG`. Sending resumes after the receiver's
-//! last line. New lines go out at once, and an idle machine still sends its figures.
+//! zones. A watcher stores its copy, called a box, under `blackbox/peers/NODE/LOG`. Sending resumes
+//! after the receiver's last line. New lines go out at once, and an idle machine still sends its
+//! figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,23 +46,24 @@ use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom, Reader};
 use ringfort_store::log_file::{Bounds, Writer};
 use ringfort_store::partition::open::DiskStore;
 
-/// Bytes of the log in the box of one watched node: hundreds of thousands of lines.
+/// The size limit of the main log in one node's box. It holds hundreds of thousands of lines.
 const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
-/// Bytes of the indexes in the box of one watched node, far above what those logs need.
+/// The space reserved for the indexes in one node's box. It is far above what the logs need.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
-/// Bytes of each other log in the box of one watched node.
+/// The size limit of the timeline, and of the figures, in one node's box.
 const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Nodes that keep a copy of each node's logs.
+/// The number of nodes that keep a copy of each node's logs.
 const WATCHERS: usize = 2;
-/// Bytes of a log that go to a watcher per [`BOX_EVERY`].
+/// The most bytes of a log that go to a watcher per [`SEND_INTERVAL`].
 const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
 /// The pause between two sends. A sudden crash loses only the lines of this last interval.
-const BOX_EVERY: Duration = Duration::from_millis(500);
-/// Bytes of a log that go to a watcher that is new or far behind: the last minutes, not weeks.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+/// A watcher that is new or far behind gets only this much of the end of a log, so that it receives
+/// the last minutes and not weeks.
 const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The wait before a retry when a watcher did not accept lines.
-const BOX_AGAIN: Duration = Duration::from_secs(5);
-/// Lines accepted from another node in one request.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The most lines that are accepted from another node in one request.
 const BOX_LINES_MAX: usize = 4096;
 
 /// The directory of the logs, under the data directory.
@@ -69,8 +71,8 @@ pub const DIR: &str = "blackbox";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// The logs that are sent. Each is a directory under `blackbox`, and all have the line head of the
-/// main log.
+/// The logs that are sent. Each is a directory under `blackbox`, and the lines of all of them begin
+/// with the same fields as those of the main log.
 pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
@@ -79,7 +81,8 @@ const _: () = assert!(
         <= BOX_BYTES_MAX
 );
 
-struct Open {
+/// The local copy of another node's log, opened for appending.
+struct OpenCopy {
     writer: Writer,
     /// The stamp of its last line.
     last: Option<u64>,
@@ -87,17 +90,20 @@ struct Open {
 
 /// How much of a log a watcher has.
 #[derive(Debug, Clone, Copy, Default)]
-struct Progress {
+struct SendProgress {
     /// The next position to read in the local log. `None` until the watcher has reported its last
     /// line.
     position: Option<u64>,
+    /// The earliest time for a retry after a failed send.
     not_before: Option<Instant>,
 }
 
 /// One batch of lines to send.
-struct Tail {
+struct LineBatch {
     lines: Vec<Blob>,
+    /// The position at which the next batch begins.
     next: u64,
+    /// Whether this batch reaches the end of the log.
     ended: bool,
 }
 
@@ -110,8 +116,9 @@ pub struct BlackBox {
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
-    open: Arc<Mutex<BTreeMap<(NodeId, &'static str), Open>>>,
-    filled: watch::Sender<u64>,
+    open_copies: Arc<Mutex<BTreeMap<(NodeId, &'static str), OpenCopy>>>,
+    /// Changes after each append to the timeline or the figures.
+    appended: watch::Sender<u64>,
     logs: OnceLock<Logs>,
 }
 
@@ -125,8 +132,8 @@ impl BlackBox {
             permits: runtime.permits.clone(),
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
-            open: Arc::default(),
-            filled: watch::Sender::default(),
+            open_copies: Arc::default(),
+            appended: watch::Sender::default(),
             logs: OnceLock::default(),
         }
     }
@@ -136,51 +143,60 @@ impl BlackBox {
         let Some(logs) = self.logs().cloned() else {
             return;
         };
+
         let mut written = logs.written();
-        let mut moved = self.control.watch_index();
-        let mut filled = self.filled.subscribe();
-        let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
+        let mut control_changed = self.control.watch_index();
+        let mut appended = self.appended.subscribe();
+        let mut progress_by_copy: BTreeMap<(NodeId, &'static str), SendProgress> = BTreeMap::new();
         loop {
             written.mark_unchanged();
-            moved.mark_unchanged();
-            filled.mark_unchanged();
+            control_changed.mark_unchanged();
+            appended.mark_unchanged();
+
             let watchers = watchers(self.cluster.who.node, &self.control.state());
-            far.retain(|(node, _), _| watchers.contains(node));
+            progress_by_copy.retain(|(node, _), _| watchers.contains(node));
+
             let mut all_sent = true;
-            for watcher in watchers.iter().filter(|_| !spare::skips_blackbox()) {
+            for watcher in &watchers {
+                if spare::skips_blackbox() {
+                    continue;
+                }
                 for log in LOGS {
-                    let progress = far.entry((*watcher, log)).or_default();
-                    all_sent &= self.send_tail(*watcher, log, progress).await;
+                    let progress = progress_by_copy.entry((*watcher, log)).or_default();
+                    all_sent &= self.send_batch(*watcher, log, progress).await;
                 }
             }
-            let rest = async {
+
+            let wait_for_lines = async {
                 if all_sent && !spare::skips_blackbox() {
                     tokio::select! {
-                        _again = written.changed() => {}
-                        _again = moved.changed() => {}
-                        _again = filled.changed() => {}
+                        _changed = written.changed() => {}
+                        _changed = control_changed.changed() => {}
+                        _changed = appended.changed() => {}
                     }
                 }
-                // Batches the lines of a burst.
-                tokio::time::sleep(BOX_EVERY).await;
+                // Pause, so that the lines of a burst go out in one batch.
+                tokio::time::sleep(SEND_INTERVAL).await;
             };
             tokio::select! {
                 () = self.closing.begun() => return,
-                () = rest => {}
+                () = wait_for_lines => {}
             }
         }
     }
 
-    /// Sends the next batch. Returns whether the watcher then has the whole log.
-    async fn send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> bool {
+    /// Sends the next batch, unless a recent attempt has failed. Returns whether the watcher then
+    /// has the whole log.
+    async fn send_batch(&self, to: NodeId, log: &'static str, progress: &mut SendProgress) -> bool {
         if progress
             .not_before
             .is_some_and(|not_before| time::mono() < not_before)
         {
             return false;
         }
-        let sent = self.try_send_tail(to, log, progress).await;
-        progress.not_before = sent.is_none().then(|| time::mono() + BOX_AGAIN);
+
+        let sent = self.try_send_batch(to, log, progress).await;
+        progress.not_before = sent.is_none().then(|| time::mono() + RETRY_DELAY);
         if sent.is_none() {
             // By the next attempt the watcher may have been replaced or have lost its copy.
             progress.position = None;
@@ -188,19 +204,22 @@ impl BlackBox {
         sent.unwrap_or(false)
     }
 
-    /// `None` if the watcher did not answer or refused, or if the local log is unreadable.
-    async fn try_send_tail(
+    /// Sends the next batch, and returns whether the watcher then has the whole log. Returns `None`
+    /// if the watcher did not respond or refused, or if the local log is unreadable.
+    async fn try_send_batch(
         &self,
         to: NodeId,
         log: &'static str,
-        progress: &mut Progress,
+        progress: &mut SendProgress,
     ) -> Option<bool> {
         let reader = logs::reader(self.blackbox_dir().join(log));
         if reader.bytes().ok()? == 0 {
             return Some(true);
         }
+
+        // If the position is unknown, get the stamp of the last line that the watcher has.
         let position = progress.position;
-        let mut known = None;
+        let mut last_stamp = None;
         if position.is_none() {
             let Ok(DiagnosisResponse::LogEnd(end)) = self
                 .cluster
@@ -215,18 +234,23 @@ impl BlackBox {
             else {
                 return None;
             };
-            known = end;
+            last_stamp = end;
         }
-        let read = worker::block(READING, move || {
-            let position = position.map_or_else(|| position_behind(&reader, known), Ok);
+
+        let read = worker::block(READING_LOGS, move || {
+            let position = match position {
+                Some(position) => Ok(position),
+                None => resume_position(&reader, last_stamp),
+            };
             position
-                .and_then(|position| tail(&reader, position))
+                .and_then(|position| read_batch(&reader, position))
                 .map_err(|source| NodeError::Io {
-                    doing: READING,
+                    doing: READING_LOGS,
                     source,
                 })
         });
-        let Tail { lines, next, ended } = read.await.ok()?;
+        let LineBatch { lines, next, ended } = read.await.ok()?;
+
         if !lines.is_empty() {
             let Ok(DiagnosisResponse::LogEnd(_)) = self
                 .cluster
@@ -243,13 +267,14 @@ impl BlackBox {
                 return None;
             };
         }
+
         progress.position = Some(next);
         Some(ended)
     }
 
     /// Wakes the sender after an append to the timeline or the figures.
-    pub(crate) fn fill_box(&self) {
-        self.filled.send_modify(|times| *times += 1);
+    pub(crate) fn wake_sender(&self) {
+        self.appended.send_modify(|times| *times += 1);
     }
 
     pub(crate) fn blackbox_dir(&self) -> PathBuf {
@@ -257,7 +282,7 @@ impl BlackBox {
     }
 
     /// The directory of the local copy of another node's log.
-    pub(crate) fn box_of(&self, node: NodeId, log: &str) -> PathBuf {
+    pub(crate) fn copy_dir(&self, node: NodeId, log: &str) -> PathBuf {
         self.blackbox_dir()
             .join(PEERS_DIR)
             .join(node.to_string())
@@ -265,13 +290,13 @@ impl BlackBox {
     }
 
     /// Reports the last stamp in the local copy of a log of `from`.
-    pub async fn box_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
-        self.with_box(from, log, |open| DiagnosisResponse::LogEnd(open.last))
+    pub async fn handle_log_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
+        self.with_copy(from, log, |copy| DiagnosisResponse::LogEnd(copy.last))
             .await
     }
 
     /// Appends lines of another node to the local copy.
-    pub async fn keep_lines(
+    pub async fn handle_keep_lines(
         &self,
         from: NodeId,
         log: String,
@@ -282,68 +307,78 @@ impl BlackBox {
                 "there is no room for lines of others now".to_owned(),
             );
         }
-        let append = move |open: &mut Open| {
-            // A page that is sent twice contains the last stored line.
+
+        let append = move |copy: &mut OpenCopy| {
+            // A batch that is sent twice contains the last stored line, so skip all lines up to
+            // that one.
             let is_last = |line: &Blob| {
-                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last)
+                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == copy.last)
             };
-            let known = lines.iter().position(is_last).map_or(0, |at| at + 1);
-            for line in lines.into_iter().skip(known) {
+            let stored_lines = lines.iter().position(is_last).map_or(0, |at| at + 1);
+
+            for line in lines.into_iter().skip(stored_lines) {
                 // Accept only new lines that the sender wrote itself.
                 let mark = logs::read_mark(&line.0)
-                    .filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
+                    .filter(|mark| copy.last.is_none_or(|last| is_new_stamp(mark.stamp, last)));
                 let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
-                let Some(mark) = mark.filter(|_| is_own) else {
+                let Some(mark) = mark else {
                     continue;
                 };
-                if open.writer.append(&mark, &line.0).is_err() {
+                if !is_own {
+                    continue;
+                }
+
+                if copy.writer.append(&mark, &line.0).is_err() {
                     return DiagnosisResponse::Refused(
                         "lines of another node could not be written".to_owned(),
                     );
                 }
-                open.last = Some(mark.stamp);
+                copy.last = Some(mark.stamp);
             }
-            match open.writer.flush() {
-                Ok(()) => DiagnosisResponse::LogEnd(open.last),
+
+            match copy.writer.flush() {
+                Ok(()) => DiagnosisResponse::LogEnd(copy.last),
                 Err(_full) => DiagnosisResponse::Refused(
                     "lines of another node could not be written".to_owned(),
                 ),
             }
         };
-        self.with_box(from, log, append).await
+        self.with_copy(from, log, append).await
     }
 
     /// Runs `work` on the copy of another node's log, and opens it first if needed.
-    async fn with_box(
+    async fn with_copy(
         &self,
-        of: NodeId,
+        node: NodeId,
         log: String,
-        work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
+        work: impl FnOnce(&mut OpenCopy) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
         let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
             return DiagnosisResponse::Nothing;
         };
-        let boxes = Arc::clone(&self.open);
-        let dir = self.box_of(of, log);
+
+        let boxes = Arc::clone(&self.open_copies);
+        let dir = self.copy_dir(node, log);
         let peers = self.blackbox_dir().join(PEERS_DIR);
-        let done = worker::block("keeping lines of another node", move || {
+
+        let result = worker::block("keeping lines of another node", move || {
             let mut boxes = boxes.lock();
-            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, log)) {
-                let opened = open(&dir, log).map_err(|source| NodeError::Io {
+            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((node, log)) {
+                let opened = open_copy(&dir, log).map_err(|source| NodeError::Io {
                     doing: "opening a black box",
                     source,
                 })?;
                 vacant.insert(opened);
                 // Remove the oldest box if there are too many.
-                if let Some(gone) = make_room(&peers, of) {
-                    boxes.retain(|(node, _), _| *node != gone);
+                if let Some(removed) = evict_oldest_box(&peers, node) {
+                    boxes.retain(|(owner, _), _| *owner != removed);
                 }
             }
             Ok(boxes
-                .get_mut(&(of, log))
+                .get_mut(&(node, log))
                 .map_or(DiagnosisResponse::Nothing, work))
         });
-        done.await.unwrap_or(DiagnosisResponse::Nothing)
+        result.await.unwrap_or(DiagnosisResponse::Nothing)
     }
 
     /// Starts storing the log of this process in the data directory. Only the first call counts.
@@ -354,38 +389,42 @@ impl BlackBox {
         ) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
+
         self.cluster.set_log_clock(Arc::new(logs.clone()));
         let _already_kept = self.logs.set(logs.clone());
     }
 
-    /// The log of this process. `None` in tools and tests that keep no log.
+    /// The log of this process, or `None` in tools and tests that keep no log.
     pub(crate) fn logs(&self) -> Option<&Logs> {
         self.logs.get()
     }
 }
 
-const READING: &str = "reading this node's logs";
+const READING_LOGS: &str = "reading this node's logs";
 
-/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp is new: the sender's
-/// clock was set back.
-fn follows(stamp: u64, last: u64) -> bool {
+/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp counts as new, because
+/// it means that the sender's clock was set back.
+fn is_new_stamp(stamp: u64, last: u64) -> bool {
     stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
 }
 
-/// The position at which to resume for a box that ends with `known`. Only positions order a log,
-/// because a wrong clock disturbs the stamps.
-fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
-    let Some(known) = known else { return Ok(0) };
+/// The position at which to resume for a box that ends with `last_stamp`. Only positions order a
+/// log, because a wrong clock disturbs the stamps.
+fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> {
+    let Some(last_stamp) = last_stamp else {
+        return Ok(0);
+    };
+
     // Find that line, or the one before it if a power cut lost it.
-    for since in [known, 0] {
-        let want = PageQuery {
+    for since in [last_stamp, 0] {
+        let query = PageQuery {
             since,
-            until: known,
+            until: last_stamp,
             lines_max: 1,
             ..PageQuery::default()
         };
         if let Some(line) = reader
-            .page(ReadFrom::Before(u64::MAX), &want, &Everything)?
+            .page(ReadFrom::Before(u64::MAX), &query, &Everything)?
             .lines
             .first()
         {
@@ -395,27 +434,28 @@ fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     Ok(0)
 }
 
-fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
+/// Reads the next batch from `position`, but starts at most [`BOX_TAIL_BYTES_MAX`] before the end.
+fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
     let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
-    let want = PageQuery {
+    let query = PageQuery {
         bytes_max: BOX_PAGE_BYTES_MAX,
         lines_max: BOX_LINES_MAX,
         ..PageQuery::default()
     };
-    let page = reader.page(ReadFrom::From(from), &want, &Everything)?;
+    let page = reader.page(ReadFrom::From(from), &query, &Everything)?;
     let lines = page
         .lines
         .into_iter()
         .map(|line| Blob(line.bytes.into()))
         .collect();
-    Ok(Tail {
+    Ok(LineBatch {
         lines,
         next: page.next,
         ended: page.ended,
     })
 }
 
-fn open(dir: &Path, log: &str) -> io::Result<Open> {
+fn open_copy(dir: &Path, log: &str) -> io::Result<OpenCopy> {
     let total_bytes = if log == logs::LOG_DIR {
         BOX_LOG_BYTES_MAX
     } else {
@@ -425,14 +465,16 @@ fn open(dir: &Path, log: &str) -> io::Result<Open> {
         segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4),
         total_bytes,
     };
+
     let writer = Writer::open(dir, bounds, logs::read_mark)?;
     let last = writer.reader().tail(1)?.first().map(|line| line.mark.stamp);
-    Ok(Open { writer, last })
+    Ok(OpenCopy { writer, last })
 }
 
-/// If there are too many boxes, removes the least recently written one and returns its node.
-fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
-    let written = |dir: &Path| {
+/// If there are too many boxes, removes the least recently written one and returns its node. The
+/// box of `except` is never removed.
+fn evict_oldest_box(peers: &Path, except: NodeId) -> Option<NodeId> {
+    let last_modified = |dir: &Path| {
         let files = LOGS
             .iter()
             .filter_map(|log| std::fs::read_dir(dir.join(log)).ok())
@@ -446,16 +488,18 @@ fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
         .ok()?
         .filter_map(|entry| {
             let node = NodeId(entry.ok()?.file_name().to_str()?.parse().ok()?);
-            Some((written(&peers.join(node.to_string())), node))
+            Some((last_modified(&peers.join(node.to_string())), node))
         })
         .collect();
+
     if boxes.len() <= BOXES_MAX {
         return None;
     }
+
     boxes.sort();
-    let (_, oldest) = boxes.into_iter().find(|(_, node)| *node != but)?;
+    let (_, oldest) = boxes.into_iter().find(|(_, node)| *node != except)?;
     // A failed removal is retried when the next box opens.
-    let _stays = std::fs::remove_dir_all(peers.join(oldest.to_string()));
+    let _retried_later = std::fs::remove_dir_all(peers.join(oldest.to_string()));
     Some(oldest)
 }
 
@@ -470,19 +514,23 @@ pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
         .filter(|(node, _)| **node != me && owns(node))
         .map(|(node, member)| (*node, member.zone.as_str()))
         .collect();
+
     let zone = state
         .members
         .get(&me)
         .map_or("", |member| member.zone.as_str());
-    next_of(me, zone, &others)
+    choose_watchers(me, zone, &others)
 }
 
-fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
+/// Chooses the watchers of `me`, which is in `zone`, among `others`.
+fn choose_watchers(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
     let mut others = others.to_vec();
-    // Higher ids first, then wrap around to the lowest.
-    sort::by_key(&mut others, |(node, theirs)| {
-        (*theirs == zone, *node < me, *node)
+    // Other zones come first. Then higher ids come first, wrapping around to the lowest.
+    sort::by_key(&mut others, |(node, other_zone)| {
+        (*other_zone == zone, *node < me, *node)
     });
+
+    // Take one node of each zone before a second node of any zone.
     let mut zones = BTreeSet::new();
     let (first, rest): (Vec<_>, Vec<_>) = others
         .into_iter()
@@ -497,7 +545,10 @@ fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use super::{BOX_INDEX_BYTES_MAX, make_room, next_of, open, position_behind, tail};
+    use super::{
+        BOX_INDEX_BYTES_MAX, choose_watchers, evict_oldest_box, open_copy, read_batch,
+        resume_position,
+    };
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
@@ -512,7 +563,7 @@ mod tests {
                 .iter()
                 .map(|(node, zone)| (NodeId(*node), *zone))
                 .collect();
-            next_of(NodeId(me), zone, &others)
+            choose_watchers(NodeId(me), zone, &others)
                 .into_iter()
                 .map(|node| node.0)
                 .collect::<Vec<_>>()
@@ -531,7 +582,7 @@ mod tests {
     #[test]
     fn a_tail_goes_on_behind_what_the_other_one_has() {
         let dir = tempfile::tempdir().unwrap();
-        let mut log = open(&dir.path().join("log"), "log").unwrap();
+        let mut log = open_copy(&dir.path().join("log"), "log").unwrap();
         for n in 1..=20_000 {
             let record = Record {
                 stamp: Stamp(n),
@@ -554,7 +605,7 @@ mod tests {
         let mut got = 0;
         let mut begun = None;
         let known = loop {
-            let tail = tail(&reader, position).unwrap();
+            let tail = read_batch(&reader, position).unwrap();
             begun = begun.or_else(|| logs::read_mark(&tail.lines[0].0).map(|mark| mark.stamp));
             got += tail.lines.len();
             position = tail.next;
@@ -566,20 +617,20 @@ mod tests {
         };
         assert!(begun.unwrap() > 1, "not all weeks");
         assert_eq!((known, got as u64), (20_000, 20_001 - begun.unwrap()));
-        let again = tail(&reader, position_behind(&reader, Some(19_998)).unwrap()).unwrap();
+        let again = read_batch(&reader, resume_position(&reader, Some(19_998)).unwrap()).unwrap();
         assert_eq!((again.lines.len(), again.ended), (2, true));
     }
 
     #[test]
-    fn what_is_kept_of_one_node_has_a_bound_however_much_it_says() {
+    fn box_stays_within_its_limit_however_much_a_node_logs() {
         let dir = tempfile::tempdir().unwrap();
         let mut kept = 0;
-        for (log, said, bound) in [
+        for (log, bytes_to_write, bound) in [
             ("log", 36 << 20, 31 << 20),
             ("timeline", 9 << 20, 8 << 20),
             ("figures", 9 << 20, 8 << 20),
         ] {
-            let mut open = open(&dir.path().join(log), log).unwrap();
+            let mut open = open_copy(&dir.path().join(log), log).unwrap();
             let mut n = 0;
             let mut bytes = 0_u64;
             let of_log = || -> u64 {
@@ -589,7 +640,7 @@ mod tests {
                     .sum()
             };
             let mut most = 0;
-            while bytes < said {
+            while bytes < bytes_to_write {
                 n += 1;
                 let record = Record {
                     stamp: Stamp(n),
@@ -624,15 +675,15 @@ mod tests {
     }
 
     #[test]
-    fn the_box_that_was_written_to_longest_ago_goes_where_there_are_too_many() {
+    fn least_recently_written_box_is_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let peers = dir.path().join("peers");
         for node in 1..=BOXES_MAX as u64 {
-            open(&peers.join(node.to_string()).join("log"), "log").unwrap();
+            open_copy(&peers.join(node.to_string()).join("log"), "log").unwrap();
         }
-        assert_eq!(make_room(&peers, NodeId(1)), None);
-        open(&peers.join("99").join("log"), "log").unwrap();
-        let gone = make_room(&peers, NodeId(99)).unwrap();
+        assert_eq!(evict_oldest_box(&peers, NodeId(1)), None);
+        open_copy(&peers.join("99").join("log"), "log").unwrap();
+        let gone = evict_oldest_box(&peers, NodeId(99)).unwrap();
         assert!(gone != NodeId(99) && !peers.join(gone.to_string()).exists());
     }
 }

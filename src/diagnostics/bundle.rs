@@ -28,7 +28,7 @@ use crate::blackbox::last_minutes::LastMinutes;
 use crate::bundle::documents::Documents;
 use crate::bundle::fields::Fields;
 use crate::bundle::findings::Findings;
-use crate::bundle::manifest::{ALL, DISK, HERE, Origin};
+use crate::bundle::manifest::{ALL_MACHINES, LOCAL_DISK, Origin, THIS_MACHINE};
 use crate::bundle::names::Names;
 use crate::bundle::secrets::Secrets;
 use crate::crashes::CrashReports;
@@ -68,23 +68,25 @@ pub(crate) mod secrets;
 /// The one document that lies outside `data/`.
 pub(crate) const SUMMARY: &str = "summary";
 /// The deadline of one part. A hung machine must not hold back the data of the others.
-const BUNDLE_PART_BUDGET: Duration = Duration::from_secs(20);
+const PART_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much history a bundle covers.
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Bytes of log lines in a bundle: a bundle has each line three times, and is made in memory.
+/// The most bytes of log lines in a bundle. A bundle contains each line three times, and is made in
+/// memory.
 const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
-/// Bytes of a small bundle. Most mail servers accept this size after base64 encoding.
+/// The size limit of a small bundle. Most mail servers accept this size after base64 encoding.
 const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
-/// Bundles that stay in memory.
+/// The number of bundles that stay in memory.
 const BUNDLES_KEPT: usize = 2;
 
+/// Options for making a bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct BundleOptions {
-    /// The bundle must fit into a mail.
+    /// Whether the bundle must be small enough for a mail.
     pub small: bool,
-    /// Names and addresses become pseudonyms.
+    /// Whether names and addresses are replaced with pseudonyms.
     pub hide_names: bool,
 }
 
@@ -94,7 +96,7 @@ pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
-    /// The machines that were asked for it, or the files that it is made from.
+    /// The machines that were queried for the file, or the files that it is made from.
     pub source: String,
     /// How long it took to collect.
     pub took_ms: u64,
@@ -102,7 +104,7 @@ pub struct FileView {
     pub missing: Option<String>,
 }
 
-/// A bundle without its bytes.
+/// The description of a bundle, without its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Bundle")]
 pub struct BundleView {
@@ -110,7 +112,7 @@ pub struct BundleView {
     #[schemars(transform = schema::time)]
     pub made: String,
     pub bytes: usize,
-    /// Only the vendor can read it.
+    /// Whether the bundle is encrypted, so that only the vendor can read it.
     pub encrypted: bool,
     pub files: Vec<FileView>,
     /// What the pseudonyms stand for. Only the maker and admins see this, and it is empty for
@@ -118,11 +120,12 @@ pub struct BundleView {
     pub names: BTreeMap<String, String>,
 }
 
+/// A finished bundle in memory.
 pub struct Bundle {
-    /// Without the table of pseudonyms: see [`Self::view_for`].
+    /// The description without the table of pseudonyms, which [`Self::view_for`] adds.
     pub view: BundleView,
     names: BTreeMap<String, String>,
-    /// None in the rescue console, which hides no names.
+    /// Who made the bundle. It is `None` in the rescue console, which hides no names.
     maker: Option<Caller>,
     /// The ZIP file, encrypted to the vendor's key if there is one.
     pub bytes: Bytes,
@@ -157,12 +160,12 @@ impl Bundle {
 
     /// The file name.
     pub fn name(&self) -> String {
-        let ending = if self.view.encrypted {
+        let extension = if self.view.encrypted {
             "zip.age"
         } else {
             "zip"
         };
-        format!("ringfort-{}.{ending}", self.view.id)
+        format!("ringfort-{}.{extension}", self.view.id)
     }
 
     /// Extracts one file, so that a user can review it before the bundle is sent.
@@ -179,33 +182,34 @@ impl Bundle {
 }
 
 /// The result of one collector.
-struct Part {
+struct CollectedPart {
     name: &'static str,
     source: &'static str,
-    said: Result<Value, String>,
+    result: Result<Value, String>,
     took_ms: u64,
 }
 
 type Collector<'a> = BoxFuture<'a, Result<Value, String>>;
 
-fn value(document: impl Serialize) -> Result<Value, String> {
+fn to_document(document: impl Serialize) -> Result<Value, String> {
     serde_json::to_value(document).map_err(|error| error.to_string())
 }
 
-async fn part(name: &'static str, source: &'static str, asked: Collector<'_>) -> Part {
-    let begun = time::mono();
-    let said = tokio::time::timeout(BUNDLE_PART_BUDGET, asked).await;
-    let said = said.unwrap_or_else(|_late| {
-        Err(format!(
-            "no answer within {} s",
-            BUNDLE_PART_BUDGET.as_secs()
-        ))
-    });
-    Part {
+/// Runs one collector within [`PART_TIMEOUT`].
+async fn collect_part(
+    name: &'static str,
+    source: &'static str,
+    collector: Collector<'_>,
+) -> CollectedPart {
+    let started = time::mono();
+    let result = tokio::time::timeout(PART_TIMEOUT, collector).await;
+    let result = result
+        .unwrap_or_else(|_elapsed| Err(format!("no answer within {} s", PART_TIMEOUT.as_secs())));
+    CollectedPart {
         name,
         source,
-        said,
-        took_ms: time::millis(begun.elapsed()),
+        result,
+        took_ms: time::millis(started.elapsed()),
     }
 }
 
@@ -227,9 +231,9 @@ pub struct Bundles {
     trends: Arc<Trends>,
     summaries: Arc<Summaries>,
     kept: Mutex<VecDeque<Arc<Bundle>>>,
-    making: tokio::sync::Mutex<()>,
+    make_lock: tokio::sync::Mutex<()>,
     /// Held while the file of [`history`] is rewritten.
-    noting: Mutex<()>,
+    history_lock: Mutex<()>,
     /// False once the file of unaudited steps is known to be empty.
     may_have_unaudited: AtomicBool,
 }
@@ -270,8 +274,8 @@ impl Bundles {
             trends,
             summaries,
             kept: Mutex::default(),
-            making: tokio::sync::Mutex::default(),
-            noting: Mutex::default(),
+            make_lock: tokio::sync::Mutex::default(),
+            history_lock: Mutex::default(),
             may_have_unaudited: AtomicBool::new(true),
         }
     }
@@ -299,17 +303,19 @@ impl Bundles {
         caller: &Caller,
         options: BundleOptions,
     ) -> Result<Arc<Bundle>, NodeError> {
-        // One at a time, because each takes memory.
-        let _alone = self.making.lock().await;
-        let parts = self.bundle_parts(options).await;
+        // Make one bundle at a time, because each takes much memory.
+        let _guard = self.make_lock.lock().await;
+        let parts = self.collect_parts(options).await;
+
         let state = self.control.state();
-        let documents = parts.iter().filter_map(|part| part.said.as_ref().ok());
+        let documents = parts.iter().filter_map(|part| part.result.as_ref().ok());
         let names = if options.hide_names {
             Names::hidden(&state, documents)
         } else {
             Names::Shown
         };
         let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.now());
+
         let me = self.cluster.who.name.clone();
         let vendor = self.configuration.now().support.key.clone();
         let packing = move || {
@@ -321,6 +327,7 @@ impl Bundles {
             maker: Some(caller.clone()),
             ..packed
         });
+
         self.keep(&bundle);
         let what = format!(
             "takes diagnostics bundle {}, {} KiB",
@@ -331,7 +338,8 @@ impl Bundles {
         Ok(bundle)
     }
 
-    async fn bundle_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<Part> {
+    /// Runs all collectors concurrently.
+    async fn collect_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<CollectedPart> {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
         let lines = if options.small {
             BUNDLE_LOG_LINES / 10
@@ -343,24 +351,29 @@ impl Bundles {
         } else {
             BUNDLE_CRASHES
         };
+
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
             (
                 "alarms",
-                ALL,
-                async { value(self.alarms.of_all().await) }.boxed(),
+                ALL_MACHINES,
+                async { to_document(self.alarms.of_all().await) }.boxed(),
             ),
             (
                 SUMMARY,
-                ALL,
-                async { value(self.summaries.collect().await) }.boxed(),
+                ALL_MACHINES,
+                async { to_document(self.summaries.collect().await) }.boxed(),
             ),
-            ("status", HERE, async { value(self.status.view()) }.boxed()),
-            ("machines", ALL, self.machines_inside().boxed()),
+            (
+                "status",
+                THIS_MACHINE,
+                async { to_document(self.status.view()) }.boxed(),
+            ),
+            ("machines", ALL_MACHINES, self.collect_machines().boxed()),
             (
                 "timeline",
-                ALL,
+                ALL_MACHINES,
                 async move {
-                    value(
+                    to_document(
                         self.timeline
                             .view(&Filter {
                                 since_ms,
@@ -373,9 +386,9 @@ impl Bundles {
             ),
             (
                 "outcomes",
-                ALL,
+                ALL_MACHINES,
                 async {
-                    value(
+                    to_document(
                         self.trends
                             .view()
                             .await
@@ -386,101 +399,117 @@ impl Bundles {
             ),
             (
                 "requests",
-                ALL,
-                async { value(self.trends.load(&Caller::anonymous(None)).await) }.boxed(),
+                ALL_MACHINES,
+                async { to_document(self.trends.load(&Caller::anonymous(None)).await) }.boxed(),
             ),
             (
                 "definitions",
-                HERE,
+                THIS_MACHINE,
                 async { Ok(definitions::of(&self.control.state())) }.boxed(),
             ),
-            ("crashes", ALL, self.whole_reports(crashes).boxed()),
-            ("figures", ALL, self.figures_of_all().boxed()),
-            ("log", ALL, self.last_lines(lines).boxed()),
+            (
+                "crashes",
+                ALL_MACHINES,
+                self.full_crash_reports(crashes).boxed(),
+            ),
+            ("figures", ALL_MACHINES, self.collect_figures().boxed()),
+            ("log", ALL_MACHINES, self.collect_log(lines).boxed()),
         ];
-        let of_subsystems = self
+
+        let subsystem_parts = self
             .subsystems
             .iter()
             .filter_map(|subsystem| subsystem.bundle_part());
         let mut parts = Vec::from(parts);
-        parts.extend(of_subsystems.map(|it| {
-            (
-                it.name,
-                if it.asks_all { ALL } else { HERE },
-                it.document.map(Ok).boxed(),
-            )
-        }));
+        for part in subsystem_parts {
+            let source = if part.asks_all {
+                ALL_MACHINES
+            } else {
+                THIS_MACHINE
+            };
+            parts.push((part.name, source, part.document.map(Ok).boxed()));
+        }
+
         let parts: Vec<_> = parts
             .into_iter()
-            .map(|(name, source, asked)| part(name, source, asked))
+            .map(|(name, source, collector)| collect_part(name, source, collector))
             .collect();
         join_all(parts).await
     }
 
     /// The internal state of each machine, or its last minutes if it is gone.
-    async fn machines_inside(&self) -> Result<Value, String> {
+    async fn collect_machines(&self) -> Result<Value, String> {
         let members = self.membership.list();
-        let asked = members.iter().map(|member| async {
+        let lookups = members.iter().map(|member| async {
             let inside = self.last_minutes.inside(&member.id.to_string()).await;
-            inside.map_or_else(
-                |error| json!({ "name": member.name, "why": error.to_string() }),
-                |view| json!(view),
-            )
+            match inside {
+                Ok(view) => json!(view),
+                Err(error) => json!({ "name": member.name, "why": error.to_string() }),
+            }
         });
-        Ok(json!({ "machines": join_all(asked).await }))
+        Ok(json!({ "machines": join_all(lookups).await }))
     }
 
-    async fn whole_reports(&self, max: usize) -> Result<Value, String> {
+    /// Collects up to `max` complete crash reports.
+    async fn full_crash_reports(&self, max: usize) -> Result<Value, String> {
         let found = self.crash_reports.matching(&CrashQuery::default()).await;
-        let whole = found
+        let reports = found
             .crashes
             .iter()
             .take(max)
             .map(|view| self.crash_reports.report(view.crash.id.as_str()));
-        let whole: Vec<_> = join_all(whole)
+        let reports: Vec<_> = join_all(reports)
             .await
             .into_iter()
             .filter_map(Result::ok)
             .collect();
+
         let more = found.crashes.len() > max;
         Ok(
-            json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged, "more": more }),
+            json!({ "crashes": reports, "unheard": found.unheard, "damaged": found.damaged, "more": more }),
         )
     }
 
-    /// Requests, errors, latency and disk of each machine over the last days.
-    async fn figures_of_all(self: &Arc<Self>) -> Result<Value, String> {
+    /// Collects the requests, errors, latency and free disk space of each machine over the last
+    /// days.
+    async fn collect_figures(self: &Arc<Self>) -> Result<Value, String> {
         let ranges = [Range::Fine, Range::Day, Range::Week]
-            .map(|range| self.activities.clone().look_at_all(range));
+            .map(|range| self.activities.clone().collect_from_all(range));
         let ranges = join_all(ranges).await;
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
+
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
             // A coarser range fills in only the time before the finer one.
             let mut samples: Vec<&Sample> = Vec::new();
             for machine in ranges.iter().filter_map(|range| range.machines.get(&node)) {
-                let wanted = since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
-                samples.extend(
-                    machine.samples.iter().rev().filter(|sample| wanted.contains(&sample.at_ms) && sample.span_ms > 0),
-                );
+                let uncovered = since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
+                let is_needed =
+                    |sample: &&Sample| uncovered.contains(&sample.at_ms) && sample.span_ms > 0;
+                samples.extend(machine.samples.iter().rev().filter(is_needed));
             }
-            json!({ "name": name, "points": samples.into_iter().rev().map(point).collect::<Vec<_>>() })
+
+            let points: Vec<_> = samples.into_iter().rev().map(chart_point).collect();
+            json!({ "name": name, "points": points })
         });
         Ok(json!({ "machines": machines.collect::<Vec<_>>() }))
     }
 
-    async fn last_lines(&self, max: usize) -> Result<Value, String> {
+    /// Collects the end of the merged log of all machines. It reads whole pages, so it may return
+    /// more than `max` lines.
+    async fn collect_log(&self, max: usize) -> Result<Value, String> {
         let mut pages = Vec::new();
         let mut count = 0;
         let mut bytes = 0;
         let mut before = None;
-        let begun = time::mono();
+        let started = time::mono();
         let mut silent = BTreeMap::new();
         let mut more = true;
+
         // Stop early enough to return a partial result before the deadline.
         while more
             && count < max
             && bytes < BUNDLE_LOG_BYTES
-            && begun.elapsed() < BUNDLE_PART_BUDGET / 2
+            && started.elapsed() < PART_TIMEOUT / 2
         {
             let query = LogQuery {
                 before,
@@ -497,6 +526,7 @@ impl Bundles {
                     .into_iter()
                     .map(|machine| (machine.node, machine)),
             );
+
             more = page.next.is_some();
             let Some(first) = page.lines.first() else {
                 break;
@@ -510,6 +540,7 @@ impl Bundles {
             bytes += texts.map(String::len).sum::<usize>();
             pages.push(page.lines);
         }
+
         let lines: Vec<LineView> = pages.into_iter().rev().flatten().collect();
         let state = self.control.state();
         let departed: Vec<_> = state
@@ -529,7 +560,8 @@ impl Bundles {
     }
 }
 
-fn point(sample: &Sample) -> Value {
+/// Converts a sample to a point of the report's charts.
+fn chart_point(sample: &Sample) -> Value {
     let errors: u64 = sample
         .operations
         .iter()
@@ -545,6 +577,7 @@ fn point(sample: &Sample) -> Value {
         .iter()
         .filter_map(|operation| operation.p99_us)
         .max();
+
     json!({ "at": time::rfc3339(sample.at_ms), "requests": requests, "errors": errors, "seconds": sample.span_ms / 1000,
         "requests_per_s": sample.per_second(requests), "failed_per_s": sample.per_second(errors), "p99_us": p99_us,
         "disk_free": sample.disk_free })
@@ -555,15 +588,15 @@ pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, String>)>,
     data: &Path,
     options: BundleOptions,
-    me: &str,
+    machine_name: &str,
     vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let parts = documents
         .into_iter()
-        .map(|(name, said)| Part {
+        .map(|(name, result)| CollectedPart {
             name,
-            source: DISK,
-            said,
+            source: LOCAL_DISK,
+            result,
             took_ms: 0,
         })
         .collect();
@@ -572,58 +605,60 @@ pub(super) fn pack_files(
         Names::Shown,
         &Secrets::of(data, &State::default(), &[]),
         options,
-        me,
+        machine_name,
         vendor,
     )
 }
 
+/// Cleans the parts, renders the report, and packs all files into a ZIP file. Fails if a file
+/// contains one of the `secrets`.
 fn pack(
-    parts: Vec<Part>,
+    parts: Vec<CollectedPart>,
     mut names: Names,
     secrets: &Secrets,
     options: BundleOptions,
-    me: &str,
+    machine_name: &str,
     vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let fields = Fields::declared();
     let now_ms = WallTime::now().as_millis();
+
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
-    for Part {
-        name,
-        source,
-        said,
-        took_ms,
-    } in parts
-    {
-        let failed = said
+    for part in parts {
+        let failed = part
+            .result
             .as_ref()
             .err()
             .map(|why| names.show(&fields::without_secrets(why)));
-        origins.insert(
-            name,
-            Origin {
-                source,
-                took_ms,
-                failed,
-            },
-        );
-        if let Ok(mut document) = said {
-            if let Some(members) = document.as_object_mut().filter(|_| source == HERE) {
-                members.insert("as_seen_by".to_owned(), me.into());
+        let origin = Origin {
+            source: part.source,
+            took_ms: part.took_ms,
+            failed,
+        };
+        origins.insert(part.name, origin);
+
+        if let Ok(mut document) = part.result {
+            if part.source == THIS_MACHINE
+                && let Some(members) = document.as_object_mut()
+            {
+                members.insert("as_seen_by".to_owned(), machine_name.into());
             }
             fields.clean(&mut document, &mut names);
-            documents.insert(name, document);
+            documents.insert(part.name, document);
         }
     }
-    let me = names.show(me);
-    let max = if options.small {
+
+    let machine_name = names.show(machine_name);
+    let bytes_max = if options.small {
         SMALL_BUNDLE_BYTES_MAX
     } else {
         BUNDLE_BYTES_MAX
     };
+
+    // Repeat with a shorter log until the bundle fits, or the log cannot shrink further.
     loop {
-        let files = manifest::files(&documents, &origins, &me, now_ms)?;
+        let files = manifest::files(&documents, &origins, &machine_name, now_ms)?;
         if let Some((path, what)) = files
             .iter()
             .find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?)))
@@ -632,23 +667,26 @@ fn pack(
                 "{path} would contain {what}, so no bundle was made; tell your vendor"
             ));
         }
+
         let listed: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
-        let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": me, "release": release::own(), "files": listed });
+        let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": machine_name, "release": release::own(), "files": listed });
         let manifest = serde_json::to_vec_pretty(&manifest).map_err(|error| error.to_string())?;
-        let there = files.iter().filter(|(_, bytes)| !bytes.is_empty());
-        let zip = zipped(
-            there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
+        let non_empty = files.iter().filter(|(_, bytes)| !bytes.is_empty());
+        let zip = zip_files(
+            non_empty.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
             &manifest,
             now_ms,
         )?;
-        if zip.len() > max && halve_log(&mut documents).is_some() {
+        if zip.len() > bytes_max && halve_log(&mut documents).is_some() {
             continue;
         }
-        let id = format!("{}-{now_ms}", me.replace(' ', "-"));
+
+        let id = format!("{}-{now_ms}", machine_name.replace(' ', "-"));
         let zip = Bytes::from(zip);
         let sealed = vendor.map(|key| sealed::encrypt(key, &zip)).transpose()?;
         let encrypted = sealed.is_some();
         let bytes = sealed.map_or_else(|| zip.clone(), Bytes::from);
+
         let made = time::rfc3339(now_ms);
         let names = names.table();
         let view = BundleView {
@@ -672,8 +710,8 @@ fn pack(
     }
 }
 
-/// Drops the older half of the log lines, the least useful of the long parts. `None` if few lines
-/// are left.
+/// Drops the older half of the log lines, because the log is the least useful of the long parts.
+/// Returns `None` if few lines are left.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
     let lines = log
@@ -685,8 +723,8 @@ fn halve_log(documents: &mut Documents) -> Option<()> {
     Some(())
 }
 
-/// In UTC, like every time in a bundle: ZIP names no time zone. None for a year that ZIP cannot
-/// hold.
+/// Converts a time to a ZIP date. ZIP names no time zone, so the date is in UTC, like every time in
+/// a bundle. Returns `None` for a year that ZIP cannot hold.
 fn zip_date(wall_ms: u64) -> Option<DateTime> {
     let text = time::rfc3339(wall_ms);
     let part = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();
@@ -694,7 +732,7 @@ fn zip_date(wall_ms: u64) -> Option<DateTime> {
     DateTime::from_date_and_time(year, part(5)?, part(8)?, part(11)?, part(14)?, part(17)?).ok()
 }
 
-fn zipped<'f>(
+fn zip_files<'f>(
     files: impl Iterator<Item = (&'f str, &'f [u8])>,
     manifest: &'f [u8],
     now_ms: u64,
@@ -704,6 +742,7 @@ fn zipped<'f>(
         .compression_method(CompressionMethod::Deflated)
         .unix_permissions(0o600);
     let options = options.last_modified_time(zip_date(now_ms).unwrap_or_default());
+
     for (path, bytes) in [("manifest.json", manifest)].into_iter().chain(files) {
         zip.start_file(path, options)
             .map_err(|error| error.to_string())?;
@@ -723,7 +762,7 @@ mod tests {
     #[test]
     fn files_are_dated_when_the_bundle_was_made_and_a_wrong_clock_still_gives_a_bundle() {
         let dated = |now_ms: u64| {
-            let bytes = super::zipped(
+            let bytes = super::zip_files(
                 std::iter::once(("report.html", b"page".as_slice())),
                 b"{}",
                 now_ms,

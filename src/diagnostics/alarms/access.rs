@@ -11,6 +11,8 @@ use ringfort_observe::refusals::TokenState;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
+    /// Reports the groups of requests that keep `failing` because of their token, and a high rate
+    /// of refused tokens.
     pub(super) fn access_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
         let group_text =
             (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
@@ -41,14 +43,16 @@ impl Alarms {
         let to_do = format!(
             "{remedy} `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals."
         );
+
         Some(groups::add_facts(
-            Finding::new(Code::AccessRefused, self.me(), cause, to_do),
+            Finding::new(Code::AccessRefused, self.own_subject(), cause, to_do),
             failing,
             &self.control.state(),
         ))
     }
 }
 
+/// Describes how many requests were refused, why, and where they came from.
 fn describe(many: &ManyRefused) -> String {
     let ManyRefused {
         missing,
@@ -58,7 +62,7 @@ fn describe(many: &ManyRefused) -> String {
         has_more_addresses,
         top_address,
     } = many;
-    let all = missing + unknown + forbidden;
+    let total = missing + unknown + forbidden;
     let why = match (missing, unknown, forbidden) {
         (0, 0, _) => "their token does not allow what they ask".to_owned(),
         (0, _, 0) => "their token is unknown, revoked or expired".to_owned(),
@@ -77,7 +81,7 @@ fn describe(many: &ManyRefused) -> String {
         }
     };
 
-    let from = match top_address {
+    let origin = match top_address {
         None => String::new(),
         Some((top_address, _)) if *addresses == 1 && !has_more_addresses => {
             format!(" All came from {top_address}.")
@@ -90,7 +94,7 @@ fn describe(many: &ManyRefused) -> String {
         }
     };
     format!(
-        "In the last minute {all} requests were refused: {why}.{from} Such devices read and write nothing."
+        "In the last minute {total} requests were refused: {why}.{origin} Such devices read and write nothing."
     )
 }
 
@@ -100,7 +104,7 @@ mod tests {
     use ringfort_observe::alarm::judge::ManyRefused;
 
     #[test]
-    fn how_many_were_refused_why_and_from_where_is_said() {
+    fn description_gives_count_reason_and_origin() {
         let top_address = Some(([10, 0, 0, 7].into(), 400));
         let many = ManyRefused {
             missing: 0,
@@ -110,13 +114,13 @@ mod tests {
             has_more_addresses: false,
             top_address,
         };
-        let told = describe(&many);
-        assert!(told.starts_with(
+        let text = describe(&many);
+        assert!(text.starts_with(
             "In the last minute 412 requests were refused: their token is unknown, revoked or"
         ));
         assert!(
-            told.contains("expired. They came from 3 addresses, most from 10.0.0.7 (400)."),
-            "{told}"
+            text.contains("expired. They came from 3 addresses, most from 10.0.0.7 (400)."),
+            "{text}"
         );
         let both = describe(&ManyRefused {
             forbidden: 8,

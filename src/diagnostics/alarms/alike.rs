@@ -15,7 +15,7 @@ use ringfort_proto::resource;
 const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
-    fn machines(&self) -> BTreeSet<NodeId> {
+    fn member_ids(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         state
             .members
@@ -27,7 +27,7 @@ impl Alarms {
 
     /// Adds a note to each alarm that every machine raises about itself.
     pub(super) fn note_cluster_wide(&self, alarms: &mut [Alarm]) {
-        let machines = self.machines();
+        let machines = self.member_ids();
         let me = self.cluster.who.node;
         let self_reporter = |alarm: &Alarm| {
             alarm
@@ -40,6 +40,7 @@ impl Alarms {
                 .iter()
                 .filter_map(|alarm| Some((alarm.code.name(), self_reporter(alarm)?))),
         );
+
         for alarm in alarms
             .iter_mut()
             .filter(|alarm| self_reporter(alarm).is_some() && codes.contains(alarm.code.name()))
@@ -50,23 +51,24 @@ impl Alarms {
     }
 
     /// Merges alarms with a shared cause, and names the other affected machines in the text.
-    pub(crate) fn merged(&self, folded: Vec<Alarm>) -> Vec<Alarm> {
+    pub(crate) fn merge_shared_alarms(&self, folded: Vec<Alarm>) -> Vec<Alarm> {
         let mut alarms = merge_shared(folded);
         for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
-            alarm.cause += &self.also_on(&alarm.also_on);
+            alarm.cause += &self.describe_also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
         alarms
     }
 
     /// A sentence to append to the cause of a merged alarm.
-    fn also_on(&self, nodes: &[NodeId]) -> String {
+    fn describe_also_on(&self, nodes: &[NodeId]) -> String {
         let names = self.control.node_names();
         let names: Vec<&str> = nodes
             .iter()
             .filter_map(|node| names.get(node))
             .map(String::as_str)
             .collect();
+
         if names.is_empty() {
             String::new()
         } else {
@@ -79,11 +81,11 @@ impl Alarms {
 
     /// Merges the collected alarms that have the same shared code. Two alarms stay separate if each
     /// names a sink, token or bucket that the other does not.
-    pub(super) fn merge_shared_of_all(&self, all: &mut AllAlarms) {
-        let is_shared = |it: &AlarmDocument| {
-            it.node.is_some()
-                && it.follows_from.is_none()
-                && Code::named(&it.code).is_some_and(Code::is_shared)
+    pub(super) fn merge_shared_collected(&self, all: &mut AllAlarms) {
+        let is_shared = |alarm: &AlarmDocument| {
+            alarm.node.is_some()
+                && alarm.follows_from.is_none()
+                && Code::named(&alarm.code).is_some_and(Code::is_shared)
         };
         let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
             resource::contains_all(&one.alarm.facts().resources, &other.alarm.facts().resources)
@@ -107,6 +109,7 @@ impl Alarms {
                 continue;
             };
 
+            // Keep the details of the earlier alarm only if it names all resources of the new one.
             if !covers(known, &reported) {
                 std::mem::swap(known, &mut reported);
             }
@@ -124,22 +127,23 @@ impl Alarms {
         for ReportedAlarm { alarm, .. } in all
             .alarms
             .iter_mut()
-            .filter(|it| !it.alarm.also_on.is_empty())
+            .filter(|reported| !reported.alarm.also_on.is_empty())
         {
-            alarm.cause += &self.also_on(&alarm.also_on);
+            alarm.cause += &self.describe_also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
     /// Like [`Self::note_cluster_wide`], for the alarms collected from all nodes.
-    pub(super) fn note_cluster_wide_in(&self, all: &mut AllAlarms) {
-        let machines = self.machines();
+    pub(super) fn note_cluster_wide_collected(&self, all: &mut AllAlarms) {
+        let machines = self.member_ids();
         let self_reporter = |reported: &ReportedAlarm| {
             reported
                 .alarm
                 .node
                 .filter(|node| reported.told_by.contains(node))
         };
+
         let reported = all
             .alarms
             .iter()
@@ -148,6 +152,7 @@ impl Alarms {
             .into_iter()
             .map(ToOwned::to_owned)
             .collect();
+
         for reported in all.alarms.iter_mut().filter(|reported| {
             self_reporter(reported).is_some() && codes.contains(&reported.alarm.code)
         }) {
@@ -198,7 +203,7 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn what_all_say_is_told_from_what_some_say() {
+    fn only_codes_that_all_machines_report_are_cluster_wide() {
         let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
         let reported = [
             ("slow_disk", 1),

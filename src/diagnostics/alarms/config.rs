@@ -7,22 +7,27 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 impl Alarms {
     /// Records that the local control socket could not be created. The node runs without it.
     pub fn note_no_socket(&self, why: String) {
-        let _already_set = self.no_socket.set(why);
+        let _already_set = self.no_socket_reason.set(why);
     }
 
     pub(super) fn config_refused(&self) -> Option<Finding> {
-        self.invalid_config().or_else(|| self.no_socket())
+        self.invalid_config().or_else(|| self.missing_socket())
     }
 
-    fn no_socket(&self) -> Option<Finding> {
-        let why = self.no_socket.get()?;
+    fn missing_socket(&self) -> Option<Finding> {
+        let why = self.no_socket_reason.get()?;
         let cause = format!(
             "It has no local control socket ({why}): on that machine the command `ringfort` works only with `--url` \
              and a token. All else goes on."
         );
         let to_do = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
                      `RestrictAddressFamilies=`); then restart it.";
-        Some(Finding::new(Code::ConfigRefused, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::ConfigRefused,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
     fn invalid_config(&self) -> Option<Finding> {
@@ -33,6 +38,11 @@ impl Alarms {
         );
         let to_do = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service \
             before that.";
-        Some(Finding::new(Code::ConfigRefused, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::ConfigRefused,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 }

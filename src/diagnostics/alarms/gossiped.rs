@@ -12,7 +12,7 @@ use ringfort_proto::diagnostics::alarm_code::CodeSet;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::join::join_all;
 
-/// When each alarm first arrived by gossip, in wall milliseconds.
+/// When each alarm first arrived by gossip.
 pub(super) type FirstReported = BTreeMap<Key, WallTime>;
 
 impl Alarms {
@@ -47,9 +47,9 @@ impl Alarms {
                 let Some(alarm) = alarms.iter_mut().find(is_same_alarm) else {
                     continue;
                 };
+
                 alarm.facts = document.facts();
                 (alarm.cause, alarm.to_do) = (document.cause, document.to_do);
-
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
                 alarm.since_ms = time::parse_rfc3339(&document.since).unwrap_or(alarm.since_ms);
             }
@@ -62,8 +62,10 @@ impl Alarms {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let now = WallTime::now();
+
         let mut first_gossiped = self.first_gossiped.lock();
-        let before = std::mem::take(&mut *first_gossiped);
+        // Rebuild the map, so that it forgets the alarms that have ended.
+        let previous = std::mem::take(&mut *first_gossiped);
 
         let mut gossiped = Vec::new();
         for (node, codes) in peer_status
@@ -79,8 +81,9 @@ impl Alarms {
                     code,
                     subject: Subject::Node(node),
                 };
-                let since = before.get(&key).copied().unwrap_or(now);
+                let since = previous.get(&key).copied().unwrap_or(now);
                 first_gossiped.insert(key, since);
+
                 let cause = format!(
                     "Machine `{name}` {}, as it says itself.",
                     code.description()
@@ -142,10 +145,10 @@ mod tests {
     use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
 
     #[test]
-    fn what_a_node_had_said_before_it_went_is_said() {
+    fn last_alarms_of_a_vanished_node_are_described() {
         assert_eq!(describe_last_alarms(CodeSet::default()), "");
         let codes = CodeSet::from_iter([Code::SlowDisk, Code::DiskFull]);
-        let words = " It had said that it has no room for new data, that it has a slow disk.";
-        assert_eq!(describe_last_alarms(codes), words);
+        let expected = " It had said that it has no room for new data, that it has a slow disk.";
+        assert_eq!(describe_last_alarms(codes), expected);
     }
 }

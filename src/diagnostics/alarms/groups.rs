@@ -16,7 +16,7 @@ const GROUPS_NAMED_MAX: usize = 4;
 pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
     let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
-        let cause = cause(group, state);
+        let cause = describe_cause(group, state);
         match sentences.iter_mut().find(|(known, ..)| *known == cause) {
             Some((_, count, _)) => *count += group.count,
             None => sentences.push((cause, group.count, group)),
@@ -27,33 +27,35 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
         .len()
         .checked_sub(GROUPS_NAMED_MAX + 1)
         .map(|more| format!("{} more groups fail.", more + 1));
-    let named = sentences.into_iter().take(GROUPS_NAMED_MAX).map(
-        |(
-            cause,
-            count,
-            RefusalView {
-                first,
-                from,
-                route,
-                reason,
-                ..
-            },
-        )| {
-            let from = from
-                .map(|from| format!(", the last from {from}"))
-                .unwrap_or_default();
-            let reason = reason
-                .as_ref()
-                .map(|reason| format!(": {reason}"))
-                .unwrap_or_default();
-            let last = route
-                .as_ref()
-                .map(|route| format!(" That was `{route}`{reason}."))
-                .unwrap_or_default();
-            format!("{cause}: {count} refused since {first}{from}.{last}")
-        },
-    );
+    let named = sentences
+        .into_iter()
+        .take(GROUPS_NAMED_MAX)
+        .map(|(cause, count, group)| describe_group(&cause, count, group));
     named.chain(more).collect::<Vec<_>>().join(" ")
+}
+
+/// Describes `count` refusals with one `cause`. The details are taken from `group`.
+fn describe_group(cause: &str, count: u64, group: &RefusalView) -> String {
+    let RefusalView {
+        first,
+        from,
+        route,
+        reason,
+        ..
+    } = group;
+
+    let from = from
+        .map(|from| format!(", the last from {from}"))
+        .unwrap_or_default();
+    let reason = reason
+        .as_ref()
+        .map(|reason| format!(": {reason}"))
+        .unwrap_or_default();
+    let last = route
+        .as_ref()
+        .map(|route| format!(" That was `{route}`{reason}."))
+        .unwrap_or_default();
+    format!("{cause}: {count} refused since {first}{from}.{last}")
 }
 
 /// Adds the callers, buckets and start times of the groups to the finding.
@@ -100,7 +102,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
     finding
 }
 
-fn cause(group: &RefusalView, state: &State) -> String {
+fn describe_cause(group: &RefusalView, state: &State) -> String {
     let RefusalView {
         code,
         token,
@@ -108,19 +110,21 @@ fn cause(group: &RefusalView, state: &State) -> String {
         bucket,
         ..
     } = group;
+
     let is_fleet_token = token
         .as_ref()
         .is_some_and(|name| name.starts_with(NAME_PREFIX));
     let token = token
         .as_deref()
         .map(|name| CallerName(name).to_string())
-        .map(|it| {
+        .map(|caller| {
             if is_fleet_token {
-                format!("a token of {it}")
+                format!("a token of {caller}")
             } else {
-                it
+                caller
             }
         });
+
     let with_token = token
         .as_ref()
         .map(|token| format!(" with {token}"))

@@ -15,7 +15,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 const FLAPS_MIN: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const LINK_SLOW: Duration = Duration::from_millis(250);
-/// Broken connections per minute that raise an alarm. A restart causes one or two.
+/// This many broken connections in a minute raise an alarm. A restart causes one or two.
 const BREAKS_MIN: usize = 6;
 
 /// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to
@@ -83,8 +83,11 @@ pub(super) fn slow_link(
     round_trip: Option<Duration>,
     throughput: Option<u64>,
 ) -> Option<Finding> {
-    let slowness = slowness(round_trip, throughput)
-        .filter(|_| matches!(peer.status, Status::Up | Status::Suspect))?;
+    let slowness = describe_slowness(round_trip, throughput)?;
+    if !matches!(peer.status, Status::Up | Status::Suspect) {
+        return None;
+    }
+
     let cause = format!(
         "The network between {from} and machine `{}` is slow: {slowness} Nothing is lost.",
         member.name
@@ -99,37 +102,43 @@ pub(super) fn slow_link(
     ))
 }
 
-fn slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> Option<String> {
-    let latency = |round_trip: Duration| {
+/// Describes how slow a link is. Returns `None` if it is fast enough.
+fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> Option<String> {
+    let describe_latency = |round_trip: Duration| {
         format!(
             "the smallest request and its response take {} ms.",
             round_trip.as_millis()
         )
     };
-    let beyond = |limit: String| {
+    let describe_limit = |limit: String| {
         format!("A cluster needs {limit}, so elections and changes of settings may fail.")
     };
 
     match (round_trip, throughput) {
         (Some(round_trip), _) if round_trip > CONTROL_ROUND_TRIP_MAX => {
             let limit = format!("{} ms or less", CONTROL_ROUND_TRIP_MAX.as_millis());
-            Some(format!("{} {}", latency(round_trip), beyond(limit)))
+            Some(format!(
+                "{} {}",
+                describe_latency(round_trip),
+                describe_limit(limit)
+            ))
         }
         (_, Some(bytes)) if bytes < CONTROL_THROUGHPUT_MIN => Some(format!(
             "the last large request moved at {} kbit/s. {}",
             bytes * 8 / 1000,
-            beyond("1 Mbit/s".into())
+            describe_limit("1 Mbit/s".into())
         )),
         (Some(round_trip), _) if round_trip >= LINK_SLOW => Some(format!(
             "{} Requests that need both wait as long.",
-            latency(round_trip)
+            describe_latency(round_trip)
         )),
         _ => None,
     }
 }
 
-/// `suspicions` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that
-/// has several peers and suspects them all blames its own network.
+/// Reports members that often fail to respond. `suspicions` counts how often each peer was
+/// suspected in the last [`FLAPS_WINDOW`]. A node that has several peers and suspects them all
+/// blames its own network.
 pub(super) fn flapping_members<'n>(
     me: NodeId,
     suspicions: &BTreeMap<NodeId, usize>,
@@ -170,13 +179,13 @@ pub(super) fn flapping_members<'n>(
 mod tests {
     use std::time::Duration;
 
-    use super::{flapping_members, slowness};
+    use super::{describe_slowness, flapping_members};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::Subject;
 
     #[test]
     fn a_line_beyond_a_limit_is_named_with_that_limit() {
-        let text = |ms, bytes| slowness(Some(Duration::from_millis(ms)), bytes);
+        let text = |ms, bytes| describe_slowness(Some(Duration::from_millis(ms)), bytes);
         assert_eq!((text(200, None), text(200, Some(50_000))), (None, None));
         assert!(!text(300, Some(50_000)).unwrap().contains("A cluster needs"));
         assert!(
@@ -192,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn one_doubt_is_a_moments_load_and_some_within_a_minute_are_told() {
-        let told = |suspicions: [usize; 2]| {
+    fn only_repeated_suspicions_raise_an_alarm() {
+        let findings_for = |suspicions: [usize; 2]| {
             let suspicions = [(NodeId(2), suspicions[0]), (NodeId(3), suspicions[1])].into();
             flapping_members(NodeId(1), &suspicions, |_| "gamma")
         };
-        assert!(told([0, 0]).is_empty() && told([2, 2]).is_empty());
-        let three = told([0, 3]);
+        assert!(findings_for([0, 0]).is_empty() && findings_for([2, 2]).is_empty());
+        let three = findings_for([0, 3]);
         assert_eq!(
             (three.len(), three[0].key.subject),
             (1, Subject::Node(NodeId(3)))
@@ -208,7 +217,7 @@ mod tests {
                 .cause
                 .contains("in the last 60 s it gave no answer 3 times")
         );
-        let all = told([3, 4]);
+        let all = findings_for([3, 4]);
         assert_eq!(
             (all.len(), all[0].key.subject),
             (1, Subject::Node(NodeId(1))),

@@ -22,6 +22,8 @@ pub(super) struct PeerEvidence {
     pub(super) is_sending: bool,
 }
 
+/// Reports a member that is down. A member that stopped responding without a known reason is also
+/// reported as vanished.
 pub(super) fn down_findings(
     node: NodeId,
     member: &Member,
@@ -37,10 +39,8 @@ pub(super) fn down_findings(
     let name = &member.name;
     let mut found = Vec::new();
 
-    if let Some(news) = peer
-        .news
-        .as_ref()
-        .filter(|_| peer.reason == Reason::Unsupported)
+    if peer.reason == Reason::Unsupported
+        && let Some(news) = &peer.news
     {
         let cause = format!(
             "Machine `{name}` runs release {}, which is too old for this cluster. The other machines refuse its \
@@ -99,7 +99,7 @@ pub(super) fn down_findings(
             describe_trouble,
         );
         let cause = format!("Machine `{name}` suddenly stopped answering.{why}{last_report}");
-        let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
+        let to_do = advice(trouble.as_ref().map(|trouble| trouble.kind), name);
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
 
@@ -109,7 +109,7 @@ pub(super) fn down_findings(
         stranger.as_ref().map(describe_trouble).unwrap_or_default()
     );
     let to_do = match &stranger {
-        Some(stranger) => to_do(Some(stranger.kind), name),
+        Some(stranger) => advice(Some(stranger.kind), name),
         None => format!(
             "Start it again: on {name}, `systemctl restart ringfort`. If it runs but has a new address, run `ringfort \
              members find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace \
@@ -150,7 +150,7 @@ fn describe_trouble(trouble: &Trouble) -> String {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         Kind::NoSuchName => "DNS does not know its name",
-        // The peer's own words would suggest a stranger.
+        // Do not quote the peer's error, because it reads as if an unknown machine had the address.
         Kind::NotAdmitted => {
             return " Ringfort runs there, but has not admitted this machine yet.".to_owned();
         }
@@ -159,7 +159,8 @@ fn describe_trouble(trouble: &Trouble) -> String {
     format!(" {observation} (\"{trouble}\").")
 }
 
-fn to_do(kind: Option<Kind>, name: &str) -> String {
+/// What the operator should do after a failure to connect to the machine `name`.
+fn advice(kind: Option<Kind>, name: &str) -> String {
     let start = format!("Start it again: on {name}, `systemctl restart ringfort`.");
     match kind {
         Some(Kind::Refused) => format!("{start} Then look why it ended: `ringfort crashes`."),
@@ -216,20 +217,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_last_try_said_is_told_with_its_meaning() {
-        let words = |kind| {
+    fn last_connection_error_is_quoted_and_explained() {
+        let describe = |kind| {
             describe_trouble(&Trouble {
                 kind,
                 text: "10.0.0.3:7400 does so".to_owned(),
             })
         };
         assert!(
-            words(Kind::Refused)
+            describe(Kind::Refused)
                 .contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\").")
         );
-        assert!(words(Kind::Unreachable).contains("No machine on the network has its address"));
+        assert!(describe(Kind::Unreachable).contains("No machine on the network has its address"));
         assert_eq!(
-            words(Kind::Other),
+            describe(Kind::Other),
             " The last try to connect failed (\"10.0.0.3:7400 does so\")."
         );
     }

@@ -23,7 +23,7 @@ const STARVED_PERCENT: u64 = 40;
 const FAULTS_PER_S: u64 = 50;
 
 impl Alarms {
-    pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {
+    pub(super) fn process_findings(&self) -> Vec<Finding> {
         let findings = [
             self.lacks_files(),
             self.lacks_threads(),
@@ -45,7 +45,12 @@ impl Alarms {
              stored is safe."
         );
         let to_do = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
-        Some(Finding::new(Code::FilesUsedUp, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::FilesUsedUp,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
     fn lacks_threads(&self) -> Option<Finding> {
@@ -63,32 +68,42 @@ impl Alarms {
              Requests are slow or get no answer. Stored data is safe."
         );
         let to_do = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
-        Some(Finding::new(Code::ThreadsUsedUp, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::ThreadsUsedUp,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
     fn lacks_memory(&self) -> Option<Finding> {
         let faults = procfs::major_faults()?;
-        let per_s = self
-            .faults
+        let faults_per_s = self
+            .page_faults
             .lock()
             .look(SteadyTime::now().as_millis(), faults);
-        if per_s < FAULTS_PER_S {
+        if faults_per_s < FAULTS_PER_S {
             return None;
         }
 
         let cause = format!(
-            "It has too little memory: {per_s} times a second it waits for memory that was moved to a disk, and {} \
+            "It has too little memory: {faults_per_s} times a second it waits for memory that was moved to a disk, and {} \
              MiB of it are in swap. Requests are slow. Stored data is safe.",
             procfs::swapped_bytes().unwrap_or(0) / (1024 * 1024)
         );
         let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
                      (`MemoryHigh=`, `MemoryMax=`).";
-        Some(Finding::new(Code::MemoryShort, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::MemoryShort,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
     fn program_replaced(&self) -> Option<Finding> {
         let path = program::replaced()?;
-        let (what, to_do) = if Path::new(&path).exists() {
+        let (change, to_do) = if Path::new(&path).exists() {
             (
                 "replaced",
                 "If this was an update, restart its service. If not, put the old program back first.",
@@ -100,37 +115,44 @@ impl Alarms {
             )
         };
         let cause = format!(
-            "Its program file {path} was {what}. It still runs the old program, release {}, until its service \
+            "Its program file {path} was {change}. It still runs the old program, release {}, until its service \
              restarts. Stored data is safe.",
             release::own()
         );
-        Some(Finding::new(Code::ProgramReplaced, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::ProgramReplaced,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 
     fn lacks_processor(&self) -> Option<Finding> {
-        let limited = cgroup::processor_limit().map(
-            |ProcessorLimit {
-                 percent,
-                 held_back_ms,
-             }| {
-                (
-                    percent,
-                    self.held_back
-                        .lock()
-                        .look(SteadyTime::now().as_millis(), held_back_ms),
-                )
-            },
-        );
-        if let Some((limit, held_back)) =
-            limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT)
+        // A limit of the cgroup is the more specific cause, so check it first.
+        if let Some(ProcessorLimit {
+            percent: limit,
+            held_back_ms,
+        }) = cgroup::processor_limit()
         {
-            let cause = format!(
-                "It gets too little processor time: its service or container may use only {limit} % of one processor, \
-                 and needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",
-                self.clients.describe_dominant_client()
-            );
-            let to_do = "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
-            return Some(Finding::new(Code::Starved, self.me(), cause, to_do));
+            let throttled_percent = self
+                .cpu_throttling
+                .lock()
+                .look(SteadyTime::now().as_millis(), held_back_ms);
+            if throttled_percent >= STARVED_PERCENT {
+                let cause = format!(
+                    "It gets too little processor time: its service or container may use only {limit} % of one processor, \
+                 and needed more for {throttled_percent} % of the last seconds. Requests are slow. Stored data is safe.{}",
+                    self.clients.describe_dominant_client()
+                );
+                let to_do =
+                    "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
+                return Some(Finding::new(
+                    Code::Starved,
+                    self.own_subject(),
+                    cause,
+                    to_do,
+                ));
+            }
         }
 
         let (percent, longest_ms) = self.membership.lateness();
@@ -144,6 +166,11 @@ impl Alarms {
             self.clients.describe_dominant_client()
         );
         let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
-        Some(Finding::new(Code::Starved, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::Starved,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 }

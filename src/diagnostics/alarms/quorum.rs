@@ -15,8 +15,9 @@ use ringfort_runtime::cluster::status::margin;
 
 /// The most machines that one alarm names, so that the list can be read at a glance.
 const ALARM_NAMES_MAX: usize = 5;
-/// Far longer than an election takes, also after a start with a damaged journal.
-const NO_LEADER_DOUBT: Duration = Duration::from_secs(20);
+/// How long the control group may lack a leader before the alarm is raised. An election takes far
+/// less, even after a start with a damaged journal.
+const NO_LEADER_GRACE: Duration = Duration::from_secs(20);
 
 impl Alarms {
     pub(super) fn quorum_findings(&self, state: &State) -> Vec<Finding> {
@@ -33,11 +34,12 @@ impl Alarms {
             .values()
             .any(|peer| peer.is_awaited(now_ms))
         {
-            found
-                .iter_mut()
-                .for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
+            for finding in &mut found {
+                finding.doubt_ms = millis(UNHEARD_DOUBT);
+            }
         }
 
+        // Report a missing leader only if neither missing voters nor a diverged history explain it.
         let is_explained = found
             .iter()
             .any(|finding| finding.key.code == Code::NoControl);
@@ -49,6 +51,8 @@ impl Alarms {
         found
     }
 
+    /// Reports that this node's control history differs from that of some peers, or cannot be
+    /// compared with it.
     pub(super) fn divergence_finding(&self) -> Option<Finding> {
         let divergences = self.control.group.divergences();
         let first_disputed_bucket = divergences
@@ -65,7 +69,12 @@ impl Alarms {
             );
             let to_do = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
                 only this machine has are lost.";
-            return Some(Finding::new(Code::ControlDiverged, self.me(), cause, to_do));
+            return Some(Finding::new(
+                Code::ControlDiverged,
+                self.own_subject(),
+                cause,
+                to_do,
+            ));
         };
 
         let buckets = state.buckets_from(first);
@@ -91,7 +100,12 @@ impl Alarms {
         let to_do = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
             run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
             first.";
-        Some(Finding::new(Code::ControlDiverged, self.me(), cause, to_do))
+        Some(Finding::new(
+            Code::ControlDiverged,
+            self.own_subject(),
+            cause,
+            to_do,
+        ))
     }
 }
 
@@ -103,25 +117,26 @@ fn no_leader() -> Finding {
         undamaged one if there is one, and run `ringfort recover control` there while the others run.";
     let finding = Finding::new(Code::NoControl, Subject::Cluster, cause.to_owned(), to_do);
     Finding {
-        doubt_ms: millis(NO_LEADER_DOUBT),
+        doubt_ms: millis(NO_LEADER_GRACE),
         ..finding
     }
 }
 
+/// Reports each missing voter, and the loss of their majority.
 fn voter_findings(
     state: &State,
     voters: &BTreeSet<NodeId>,
     live: &BTreeSet<NodeId>,
 ) -> Vec<Finding> {
-    let gone: Vec<NodeId> = voters.difference(live).copied().collect();
+    let missing: Vec<NodeId> = voters.difference(live).copied().collect();
     let mut found = Vec::new();
-    if 2 * gone.len() >= voters.len() {
+    if 2 * missing.len() >= voters.len() {
         let cause = format!(
             "{} of the {} machines that decide on settings are missing ({}), so buckets, users and machines cannot be \
              changed. This alone does not stop devices from reading and writing.",
-            gone.len(),
+            missing.len(),
             voters.len(),
-            list_nodes(state, &gone)
+            list_nodes(state, &missing)
         );
         let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
@@ -133,7 +148,7 @@ fn voter_findings(
         ));
     }
 
-    for voter in &gone {
+    for voter in &missing {
         let cause = format!(
             "{} is missing. It is one of the machines that decide on settings.",
             node_label(state, *voter)
@@ -167,7 +182,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         .collect();
 
     // Capitals depend on whether a leading clause begins the sentence.
-    let (lead, some, the) = match missing.as_slice() {
+    let (leading_clause, some, the) = match missing.as_slice() {
         [] => (String::new(), "Some", "The"),
         [_] => (
             format!("While {} is missing, ", list_nodes(state, &missing)),
@@ -180,7 +195,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
             "the",
         ),
     };
-    let (safe, to_do) = if missing.iter().any(|owner| state.is_gone(*owner)) {
+    let (reassurance, to_do) = if missing.iter().any(|owner| state.is_gone(*owner)) {
         (
             "",
             "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.",
@@ -202,18 +217,18 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
 
     if left.is_none() {
         let cause = format!(
-            "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
-             {need} complete copies and has only {owners}.{safe}"
+            "{leading_clause}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
+             {need} complete copies and has only {owners}.{reassurance}"
         );
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }
 
     // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way,
     // and the console's status badge shows that.
-    let everyone = state.members.keys().copied().collect();
-    if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
+    let all_members = state.members.keys().copied().collect();
+    if left == Some(0) && margin(state, &all_members).is_some_and(|margin| margin.left > Some(0)) {
         let cause = format!(
-            "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
+            "{leading_clause}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
              machines that are up. Nothing is lost."
         );
         return Some(Finding::new(
@@ -226,7 +241,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
     None
 }
 
-/// A node at the start of a sentence.
+/// A node's label, capitalized for the start of a sentence.
 pub(super) fn node_label(state: &State, node: NodeId) -> String {
     state.machine_label(node).replacen('m', "M", 1)
 }

@@ -14,11 +14,11 @@ use ringfort_proto::resource::ResourceKind;
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
         let state = self.control.state();
-        let many = self
+        let rejections = self
             .refusals
             .many_rejected(self.telemetry.data_requests_total());
-        let (code, fault) = match (&many, failing.first()) {
-            (Some(many), _) => (many.code, many.fault),
+        let (code, fault) = match (&rejections, failing.first()) {
+            (Some(rejections), _) => (rejections.code, rejections.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Theirs),
         };
 
@@ -30,16 +30,22 @@ impl Alarms {
         let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
         let cause: Vec<String> = group_text
             .into_iter()
-            .chain(many.as_ref().map(|many| describe(many, &state)))
+            .chain(
+                rejections
+                    .as_ref()
+                    .map(|rejections| describe(rejections, &state)),
+            )
             .collect();
 
         let finding = Finding::new(
             Code::RequestsRefused,
-            self.me(),
+            self.own_subject(),
             cause.join(" ") + &top_clients,
-            to_do(code, fault),
+            advice(code, fault),
         );
-        let removed = many.as_ref().and_then(|many| removed_bucket(many, &state));
+        let removed = rejections
+            .as_ref()
+            .and_then(|rejections| removed_bucket(rejections, &state));
         Some(
             groups::add_facts(finding, failing, &state)
                 .about(removed.map(|name| ResourceKind::Bucket.named(name))),
@@ -47,30 +53,31 @@ impl Alarms {
     }
 }
 
-/// The reason, without text that a device chose. A refusal that blames the request may quote a
-/// value or a token.
-fn reason(many: &ManyRejected, state: &State) -> Option<String> {
-    match (many.code, many.fault) {
+/// The reason for the rejections, without text that a device chose. The message of a refusal that
+/// blames the request is left out, because it may quote a value or a token.
+fn reason(rejections: &ManyRejected, state: &State) -> Option<String> {
+    match (rejections.code, rejections.fault) {
         (_, Fault::Ours)
         | (
             "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
             _,
-        ) => Some(many.last_message.clone()),
+        ) => Some(rejections.last_message.clone()),
         (_, Fault::Theirs) => {
-            removed_bucket(many, state).map(|name| format!("bucket `{name}` was removed"))
+            removed_bucket(rejections, state).map(|name| format!("bucket `{name}` was removed"))
         }
     }
 }
 
 /// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead,
 /// once it recurs.
-fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> {
-    many.bucket
+fn removed_bucket<'m>(rejections: &'m ManyRejected, state: &State) -> Option<&'m str> {
+    rejections
+        .bucket
         .as_deref()
-        .filter(|name| many.code == "no_such_bucket" && state.was_bucket_removed(name))
+        .filter(|name| rejections.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn describe(many: &ManyRejected, state: &State) -> String {
+fn describe(rejections: &ManyRejected, state: &State) -> String {
     let ManyRejected {
         requests,
         refused,
@@ -79,17 +86,21 @@ fn describe(many: &ManyRejected, state: &State) -> String {
         times,
         top_address,
         ..
-    } = many;
-    let reason = reason(many, state)
+    } = rejections;
+
+    let reason = reason(rejections, state)
         .map(|reason| format!(" ({reason})"))
         .unwrap_or_default();
-    // The two counts are read a moment apart.
+
+    // The two counts are read a moment apart, so `refused` may exceed `requests`.
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
     let blame = match fault {
         Fault::Ours => "though nothing was wrong with them",
         Fault::Theirs => "for what was asked",
     };
+
+    // Name an address only if most of these rejections came from it.
     let top_address = top_address.filter(|(_, count)| count.saturating_mul(2) > *times);
     let top_address = top_address
         .map(|(from, _)| format!(", most of these from {from}"))
@@ -100,7 +111,7 @@ fn describe(many: &ManyRejected, state: &State) -> String {
     )
 }
 
-fn to_do(code: &str, fault: Fault) -> &'static str {
+fn advice(code: &str, fault: Fault) -> &'static str {
     match (code, fault) {
         ("busy" | "too_slow", _) => {
             "Find the busiest clients, spread their load over more machines, or add one."
@@ -135,11 +146,11 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fault, to_do};
+    use super::{Fault, advice};
 
     #[test]
     fn a_full_group_is_blamed_on_its_worker_and_not_on_the_devices_that_put() {
-        let advice = to_do("group_full", Fault::Theirs);
-        assert!(advice.contains("worker"), "{advice}");
+        let text = advice("group_full", Fault::Theirs);
+        assert!(text.contains("worker"), "{text}");
     }
 }

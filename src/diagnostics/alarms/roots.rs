@@ -10,7 +10,7 @@ use ringfort_store::roots::LostFile;
 
 /// Reports a directory that was removed, renamed or hidden by a mount. `gone` is its former path.
 pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
-    let (what, to_do) = match is_mounted_over(Path::new(gone)) {
+    let (change, to_do) = match is_mounted_over(Path::new(gone)) {
         true => (
             "is hidden: another file system was mounted over it",
             "Unmount that one. Do not restart the node before: it would not find its data.",
@@ -24,7 +24,7 @@ pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
     };
 
     let cause = format!(
-        "{gone} {what} while the node runs. Ringfort can use the data there only until it stops. New writes are \
+        "{gone} {change} while the node runs. Ringfort can use the data there only until it stops. New writes are \
          refused here."
     );
     Finding::new(Code::FilesGone, me, cause, to_do)
@@ -99,17 +99,17 @@ mod tests {
     use ringfort_observe::alarm::Subject;
 
     #[test]
-    fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {
+    fn hidden_directory_is_distinguished_from_a_removed_one() {
         assert!(is_mounted_over(Path::new("/proc")) && !is_mounted_over(Path::new("/usr/bin")));
-        let told = |path: &str| missing_directory(path, Subject::Cluster);
+        let finding_for = |path: &str| missing_directory(path, Subject::Cluster);
         assert!(
-            told("/proc")
+            finding_for("/proc")
                 .cause
                 .contains("another file system was mounted over it while the node runs")
         );
-        assert!(told("/proc").to_do.starts_with("Unmount that one."));
+        assert!(finding_for("/proc").to_do.starts_with("Unmount that one."));
         assert!(
-            told("/nowhere/journal")
+            finding_for("/nowhere/journal")
                 .cause
                 .starts_with("/nowhere/journal was removed or renamed while the node runs")
         );

@@ -14,7 +14,8 @@ impl Alarms {
             .first()
             .map(|own_address| format!(", at {own_address}"))
             .unwrap_or_default();
-        let found = |(node, duplicate)| {
+
+        let to_finding = |(node, duplicate)| {
             let machine = state.machine_label(node);
             let cause = format!(
                 "Two machines run as {machine}: {} Its data directory was copied, or put back from a copy.",
@@ -24,18 +25,26 @@ impl Alarms {
                 after that.";
             Finding::new(Code::Twin, Subject::Node(node), cause, to_do)
         };
-        self.membership.twins().into_iter().map(found).collect()
+        self.membership
+            .twins()
+            .into_iter()
+            .map(to_finding)
+            .collect()
     }
 }
 
 /// Describes both machines. `own_address` has the form `, at ADDRESS`, or is empty.
 fn describe(duplicate: DuplicateNode, own_address: &str) -> String {
     match duplicate {
-        DuplicateNode::Refused { there, other, .. } => {
+        DuplicateNode::Refused {
+            there: refused,
+            other,
+            ..
+        } => {
             let other = other
                 .map(|other| format!(" at {other}"))
                 .unwrap_or_default();
-            format!("the cluster accepts the newer one{other}, and refuses the one at {there}.")
+            format!("the cluster accepts the newer one{other}, and refuses the one at {refused}.")
         }
         DuplicateNode::Called { from } => {
             format!(
@@ -61,11 +70,11 @@ mod tests {
     fn both_machines_are_named_as_far_as_they_are_known() {
         let at = |text: &str| Met::At(text.parse().unwrap());
         let from = |text: &str| Met::From(text.parse().unwrap());
-        let refused = |there, other| {
+        let refused = |address, other| {
             describe(
                 DuplicateNode::Refused {
                     node: NodeId(3),
-                    there,
+                    there: address,
                     other,
                 },
                 ", at 10.0.0.1:7400",
@@ -81,10 +90,10 @@ mod tests {
             by: NodeId(1),
             why: "a later start is at 10.0.0.9:7400".to_owned(),
         };
-        let told = describe(fenced, ", at 10.0.0.3:7400");
+        let text = describe(fenced, ", at 10.0.0.3:7400");
         assert!(
-            told.contains("this one, at 10.0.0.3:7400") && told.contains("10.0.0.9:7400"),
-            "{told}"
+            text.contains("this one, at 10.0.0.3:7400") && text.contains("10.0.0.9:7400"),
+            "{text}"
         );
         let called = describe(
             DuplicateNode::Called {

@@ -27,13 +27,13 @@ use ringfort_store::log_file::{Bounds, Writer};
 
 /// The sampling interval. Growth that ends a process spans several samples, and a day of samples
 /// takes 5 MiB.
-const FIGURES_EVERY: Duration = Duration::from_secs(10);
-/// Bytes of the figures of one node on its disk: three days.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The size limit of a node's figures on its own disk. It holds three days of samples.
 const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes of one segment. The oldest sixteenth of the log is dropped at a time.
+/// The size of one segment. The oldest sixteenth of the log is dropped at a time.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
-/// Under `blackbox`.
+/// The directory of the figures, under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
 const BOUNDS: Bounds = Bounds {
@@ -41,7 +41,7 @@ const BOUNDS: Bounds = Bounds {
     total_bytes: FIGURES_LOG_BYTES,
 };
 
-const WRITING: &str = "writing the figures";
+const WRITING_FIGURES: &str = "writing the figures";
 
 /// The request kinds, in the order of their counters.
 const RATES: [Figure; OPERATION_COUNT] = [
@@ -62,7 +62,7 @@ const LATENCIES: [(usize, Figure, u64); 4] = [
 ];
 
 /// A snapshot of the counters from which rates are computed.
-struct Before {
+struct CounterSnapshot {
     at: Instant,
     operations: [Counts; OPERATION_COUNT],
     syncs: Vec<u64>,
@@ -70,48 +70,51 @@ struct Before {
 }
 
 /// The log, and the number of its next line.
-struct LogFile {
+struct FiguresLog {
     writer: Writer,
-    next: u64,
+    next_number: u64,
 }
 
 impl BlackBox {
-    /// Takes a sample every `FIGURES_EVERY` until the node stops.
+    /// Takes a sample every `SAMPLE_INTERVAL` until the node stops.
     pub async fn run_figures(self: Arc<Self>) {
         if self.logs().is_none() {
             return;
         }
-        let mut before = self.counted();
+
+        let mut before = self.snapshot_counters();
         let mut log = None;
         loop {
             let lag = tokio::select! {
                 () = self.closing.begun() => return,
-                lag = late_in(FIGURES_EVERY) => lag,
+                lag = measure_lag(SAMPLE_INTERVAL) => lag,
             };
             if spare::skips_blackbox() {
                 continue;
             }
-            let now = self.counted();
+
+            let now = self.snapshot_counters();
             let mut figures = self.figures_since(&before, &now);
             figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
             before = now;
+
             let node = self.cluster.who.node;
             let dir = self.blackbox_dir().join(FIGURES_DIR);
-            let kept = log.take();
-            let look = Look {
+            let open_log = log.take();
+            let sample = Look {
                 stamp: Stamp(self.cluster.stamp()),
                 figures,
             };
-            let written = worker::block(WRITING, move || {
-                write(kept, dir, node, look).map_err(|source| NodeError::Io {
-                    doing: WRITING,
+            let written = worker::block(WRITING_FIGURES, move || {
+                append_sample(open_log, dir, node, sample).map_err(|source| NodeError::Io {
+                    doing: WRITING_FIGURES,
                     source,
                 })
             });
             match written.await {
                 Ok(written) => {
                     log = Some(written);
-                    self.fill_box();
+                    self.wake_sender();
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the figures of the last seconds are not on disk")
@@ -120,7 +123,7 @@ impl BlackBox {
         }
     }
 
-    fn counted(&self) -> Before {
+    fn snapshot_counters(&self) -> CounterSnapshot {
         let syncs = self
             .store
             .journal()
@@ -128,7 +131,7 @@ impl BlackBox {
             .took
             .iter()
             .map(|count| count.load(Ordering::Relaxed));
-        Before {
+        CounterSnapshot {
             at: time::mono(),
             operations: self.telemetry.counts(),
             syncs: syncs.collect(),
@@ -136,8 +139,12 @@ impl BlackBox {
         }
     }
 
-    /// All figures except those that need file reads.
-    fn figures_since(&self, before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
+    /// Computes all figures except those that need file reads.
+    fn figures_since(
+        &self,
+        before: &CounterSnapshot,
+        now: &CounterSnapshot,
+    ) -> BTreeMap<Figure, f64> {
         let mut figures = figures_between(before, now);
         figures.extend([
             (Figure::Load, f64::from(self.cluster.own_load().load)),
@@ -149,7 +156,8 @@ impl BlackBox {
         figures
     }
 
-    /// The last lines of a local log, or with `of`, of the local copy of that node's log.
+    /// Responds with the last lines of a local log. If `of` names a node, reads the local copy of
+    /// that node's log instead.
     pub async fn log_tail(
         &self,
         of: Option<NodeId>,
@@ -159,12 +167,14 @@ impl BlackBox {
         let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
             return DiagnosisResponse::Nothing;
         };
-        let dir = of.map_or_else(
-            || self.blackbox_dir().join(log),
-            |node| self.box_of(node, log),
-        );
+
+        let dir = match of {
+            Some(node) => self.copy_dir(node, log),
+            None => self.blackbox_dir().join(log),
+        };
         let lines_max = usize::try_from(lines_max)
             .map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
+
         let read = worker::block("reading a log", move || {
             let tail = logs::reader(dir).tail(lines_max);
             tail.map_err(|source| NodeError::Io {
@@ -183,40 +193,45 @@ impl BlackBox {
     }
 }
 
-/// Sleeps for `rest`, and returns the runtime's largest lag during that time.
-async fn late_in(rest: Duration) -> Duration {
-    let end = time::mono() + rest;
-    let mut late = Duration::ZERO;
+/// Sleeps for `duration`, and returns the runtime's largest lag during that time.
+async fn measure_lag(duration: Duration) -> Duration {
+    let end = time::mono() + duration;
+    let mut lag_max = Duration::ZERO;
     loop {
         let due = time::mono() + RUNTIME_BEAT;
         if due > end {
-            return late;
+            return lag_max;
         }
         tokio::time::sleep_until(due.into()).await;
-        late = late.max(due.elapsed());
+        lag_max = lag_max.max(due.elapsed());
     }
 }
 
-fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
+/// Computes rates and latencies from two snapshots of the counters.
+fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<Figure, f64> {
     let seconds = now
         .at
         .saturating_duration_since(before.at)
         .as_secs_f64()
         .max(0.001);
     let per_second = |count: u64| count as f64 / seconds;
-    let since = |class: usize| {
+    let responses_in_class = |class: usize| {
         let pairs = before.operations.iter().zip(&now.operations);
-        let of = |counts: &Counts| counts.classes.get(class).copied().unwrap_or_default();
+        let class_count = |counts: &Counts| counts.classes.get(class).copied().unwrap_or_default();
         pairs
-            .map(|(before, now)| of(now).saturating_sub(of(before)))
+            .map(|(before, now)| class_count(now).saturating_sub(class_count(before)))
             .sum::<u64>()
     };
-    let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
+
+    let all_responses = |counts: &Counts| counts.classes.iter().sum::<u64>();
     let pairs = before.operations.iter().zip(&now.operations);
-    let rates = pairs.map(|(before, now)| per_second(all(now).saturating_sub(all(before))));
+    let rates = pairs
+        .map(|(before, now)| per_second(all_responses(now).saturating_sub(all_responses(before))));
     let mut figures: BTreeMap<Figure, f64> = RATES.into_iter().zip(rates).collect();
-    figures.insert(Figure::Refused, per_second(since(3)));
-    figures.insert(Figure::Failed, per_second(since(4)));
+    // The classes at the indexes 3 and 4 are the statuses 4xx and 5xx.
+    figures.insert(Figure::Refused, per_second(responses_in_class(3)));
+    figures.insert(Figure::Failed, per_second(responses_in_class(4)));
+
     for (operation, figure, percent) in LATENCIES {
         let (Some(before), Some(now)) = (
             before.operations.get(operation),
@@ -226,12 +241,12 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
         };
         let mut latency = [0; LATENCY_BUCKETS];
         let pairs = before.latency.iter().zip(&now.latency);
-        latency
-            .iter_mut()
-            .zip(pairs)
-            .for_each(|(count, (before, now))| *count = now.saturating_sub(*before));
+        for (count, (before, now)) in latency.iter_mut().zip(pairs) {
+            *count = now.saturating_sub(*before);
+        }
         figures.extend(series::quantile_us(&latency, percent).map(|us| (figure, us as f64)));
     }
+
     let syncs: Vec<u64> = before
         .syncs
         .iter()
@@ -239,6 +254,7 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
         .map(|(before, now)| now.saturating_sub(*before))
         .collect();
     figures.extend(judge::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
+
     if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
         figures.extend([
             (Figure::DiskFree, now as f64),
@@ -249,39 +265,49 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
 }
 
 /// Adds the figures that need file reads, and appends the sample.
-fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<LogFile> {
-    let mut log = log.map_or_else(|| open(dir), Ok)?;
-    let me = std::process::id();
-    let mut look = look;
-    let memory = procfs::memory(me, None);
-    let read = [
+fn append_sample(
+    log: Option<FiguresLog>,
+    dir: PathBuf,
+    node: NodeId,
+    mut sample: Look,
+) -> io::Result<FiguresLog> {
+    let mut log = match log {
+        Some(log) => log,
+        None => open(dir)?,
+    };
+
+    let pid = std::process::id();
+    let memory = procfs::memory(pid, None);
+    let measured = [
         (Figure::Memory, memory.resident),
         (Figure::MachineFree, memory.machine_free),
-        (Figure::OpenFiles, procfs::open_file_count(me)),
+        (Figure::OpenFiles, procfs::open_file_count(pid)),
     ];
-    look.figures.extend(
-        read.into_iter()
+    sample.figures.extend(
+        measured
+            .into_iter()
             .filter_map(|(figure, value)| Some((figure, value? as f64))),
     );
-    let line = look.to_record(node, log.next).encode();
+
+    let line = sample.to_record(node, log.next_number).encode();
     let mark = logs::read_mark(&line).unwrap_or_default();
     log.writer.append(&mark, &line)?;
-    // No sync: the watchers get the line before a disk would.
+    // A sync is not needed, because the watchers get the line before a disk would.
     log.writer.flush()?;
-    log.next += 1;
+    log.next_number += 1;
     Ok(log)
 }
 
-fn open(dir: PathBuf) -> io::Result<LogFile> {
+fn open(dir: PathBuf) -> io::Result<FiguresLog> {
     let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
     let last = writer
         .reader()
         .tail(1)?
         .first()
         .and_then(|line| logline::head(&line.bytes));
-    Ok(LogFile {
+    Ok(FiguresLog {
         writer,
-        next: last.map_or(1, |last| last.key.n + 1),
+        next_number: last.map_or(1, |last| last.key.n + 1),
     })
 }
 
@@ -290,7 +316,9 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use super::{Before, LATENCY_BUCKETS, OPERATION_COUNT, figures_between, write};
+    use super::{
+        CounterSnapshot, LATENCY_BUCKETS, OPERATION_COUNT, append_sample, figures_between,
+    };
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
@@ -300,13 +328,13 @@ mod tests {
     use ringfort_runtime::telemetry::Counts;
 
     #[test]
-    fn figures_are_those_of_the_time_between_two_looks() {
+    fn figures_cover_the_time_between_two_snapshots() {
         let counts = Counts {
             classes: [0; 5],
             latency: [0; LATENCY_BUCKETS],
         };
         let at = time::mono();
-        let before = Before {
+        let before = CounterSnapshot {
             at,
             operations: [counts; OPERATION_COUNT],
             syncs: vec![5; 16],
@@ -322,7 +350,7 @@ mod tests {
         operations[0].latency[12] = 1;
         let mut syncs = vec![5; 16];
         (syncs[2], syncs[7]) = (8, 6);
-        let now = Before {
+        let now = CounterSnapshot {
             at: at + Duration::from_secs(10),
             operations,
             syncs,
@@ -352,15 +380,15 @@ mod tests {
     }
 
     #[test]
-    fn lines_go_on_behind_those_of_an_earlier_life_and_tell_of_this_process() {
+    fn samples_continue_after_a_restart_and_describe_this_process() {
         let dir = tempfile::tempdir().unwrap();
-        let look = |ms| Look {
+        let sample = |ms| Look {
             stamp: Stamp::of_ms(ms),
             figures: BTreeMap::from([(Figure::Tasks, 5.0)]),
         };
-        let log = write(None, dir.path().join("figures"), NodeId(2), look(1)).unwrap();
-        drop(write(Some(log), dir.path().join("figures"), NodeId(2), look(2)).unwrap());
-        drop(write(None, dir.path().join("figures"), NodeId(2), look(3)).unwrap());
+        let log = append_sample(None, dir.path().join("figures"), NodeId(2), sample(1)).unwrap();
+        drop(append_sample(Some(log), dir.path().join("figures"), NodeId(2), sample(2)).unwrap());
+        drop(append_sample(None, dir.path().join("figures"), NodeId(2), sample(3)).unwrap());
         let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
         let records: Vec<Record> = lines
             .iter()

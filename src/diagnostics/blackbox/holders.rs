@@ -21,8 +21,9 @@ use ringfort_store::crashes::Crashes;
 /// The copy that one node keeps of another node's black box.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBox {
+    /// The node whose logs were copied.
     pub of: NodeId,
-    /// Bytes of its logs and crash reports.
+    /// The size of its logs and crash reports.
     pub bytes: u64,
     /// The limit of `bytes`.
     pub bytes_max: u64,
@@ -34,10 +35,10 @@ pub struct StoredBox {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BoxKept")]
 pub struct StoredBoxView {
-    /// The holder in `kept_by`, the origin in `keeps`.
+    /// In `kept_by`, the node that holds the copy. In `keeps`, the node whose logs were copied.
     pub node: NodeId,
     pub name: String,
-    /// Bytes of logs and crash reports.
+    /// The size of the logs and crash reports in the copy.
     pub bytes: u64,
     /// The limit of `bytes`.
     pub bytes_max: u64,
@@ -45,30 +46,33 @@ pub struct StoredBoxView {
     pub newest: Option<String>,
 }
 
+/// The copies of a node's black box, and the copies that the node keeps for others.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BoxesView {
-    /// The nodes that keep this node's logs and answered.
+    /// The nodes that keep this node's logs and that responded.
     pub kept_by: Vec<StoredBoxView>,
-    /// The nodes whose logs this node keeps. Empty if it does not answer.
+    /// The nodes whose logs this node keeps. The list is empty if this node does not respond.
     pub keeps: Vec<StoredBoxView>,
 }
 
 impl BlackBox {
-    /// Reports to another node whose logs are kept here.
-    pub async fn answer_boxes(&self) -> DiagnosisResponse {
+    /// This node's response to a request for the boxes that it keeps.
+    pub async fn boxes_response(&self) -> DiagnosisResponse {
         let peers = self.blackbox_dir().join(PEERS_DIR);
         let crashes = Crashes::of(self.disk.dir());
-        let looked = worker::block("looking at black boxes", move || {
-            Ok(kept_in(&peers, &crashes))
+        let listing = worker::block("looking at black boxes", move || {
+            Ok(list_boxes(&peers, &crashes))
         });
-        let kept = looked.await.unwrap_or_default();
+        let stored = listing.await.unwrap_or_default();
         DiagnosisResponse::Boxes(
-            kept.iter()
-                .filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into())))
+            stored
+                .iter()
+                .filter_map(|stored| Some(Blob(serde_json::to_vec(stored).ok()?.into())))
                 .collect(),
         )
     }
 
+    /// Queries all nodes for the copies of the black box of `node`, and for those that it keeps.
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
         let name = |of: NodeId| {
@@ -77,31 +81,32 @@ impl BlackBox {
                 .cloned()
                 .unwrap_or_else(|| format!("machine {of}"))
         };
-        let view = |about: NodeId, kept: StoredBox| StoredBoxView {
-            node: about,
-            name: name(about),
-            bytes: kept.bytes,
-            bytes_max: kept.bytes_max,
-            newest: kept.newest,
+        let view = |peer: NodeId, stored: StoredBox| StoredBoxView {
+            node: peer,
+            name: name(peer),
+            bytes: stored.bytes,
+            bytes_max: stored.bytes_max,
+            newest: stored.newest,
         };
+
         let mut boxes = BoxesView::default();
-        for said in self
+        for response in self
             .cluster
-            .diagnose_all(&DiagnosisRequest::Boxes, self.answer_boxes())
+            .diagnose_all(&DiagnosisRequest::Boxes, self.boxes_response())
             .await
         {
-            let Ok(DiagnosisResponse::Boxes(told)) = said.found else {
+            let Ok(DiagnosisResponse::Boxes(encoded)) = response.found else {
                 continue;
             };
-            for kept in told
+            for stored in encoded
                 .iter()
                 .take(2 * BOXES_MAX)
-                .filter_map(|kept| serde_json::from_slice::<StoredBox>(&kept.0).ok())
+                .filter_map(|stored| serde_json::from_slice::<StoredBox>(&stored.0).ok())
             {
-                if said.node == node {
-                    boxes.keeps.push(view(kept.of, kept));
-                } else if kept.of == node {
-                    boxes.kept_by.push(view(said.node, kept));
+                if response.node == node {
+                    boxes.keeps.push(view(stored.of, stored));
+                } else if stored.of == node {
+                    boxes.kept_by.push(view(response.node, stored));
                 }
             }
         }
@@ -115,31 +120,34 @@ impl BlackBox {
             .await
             .kept_by
             .into_iter()
-            .filter_map(|kept| kept.newest)
+            .filter_map(|stored| stored.newest)
             .max()
     }
 }
 
 /// The time of the newest line that this data directory holds of each other node.
-pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
-    let kept = kept_in(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
-    kept.into_iter()
-        .filter_map(|kept| Some((kept.of, kept.newest?)))
+pub fn last_log_times(data: &Path) -> BTreeMap<NodeId, String> {
+    let stored = list_boxes(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
+    stored
+        .into_iter()
+        .filter_map(|stored| Some((stored.of, stored.newest?)))
         .collect()
 }
 
-fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
-    let all = fs::read_dir(peers).into_iter().flatten().flatten();
-    let nodes = all.filter_map(|entry| {
+/// The boxes in the directory `peers`, sorted by node.
+fn list_boxes(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
+    let entries = fs::read_dir(peers).into_iter().flatten().flatten();
+    let nodes = entries.filter_map(|entry| {
         Some((
             NodeId(entry.file_name().to_str()?.parse().ok()?),
             entry.path(),
         ))
     });
-    let mut kept: Vec<StoredBox> = nodes
+
+    let mut stored: Vec<StoredBox> = nodes
         .map(|(of, dir)| {
             let logs = LOGS.map(|log| dir.join(log));
-            let last = |log: &std::path::PathBuf| {
+            let last_stamp = |log: &std::path::PathBuf| {
                 let tail = logs::reader(log.clone()).tail(1).ok()?;
                 tail.first()
                     .and_then(|line| logline::head(&line.bytes))
@@ -151,14 +159,14 @@ fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
                 bytes_max: BOX_BYTES_MAX,
                 newest: logs
                     .iter()
-                    .filter_map(last)
+                    .filter_map(last_stamp)
                     .max()
                     .map(|stamp| time::rfc3339(stamp.ms())),
             }
         })
         .collect();
-    sort::by_key(&mut kept, |kept| kept.of);
-    kept
+    sort::by_key(&mut stored, |stored| stored.of);
+    stored
 }
 
 fn bytes_in(dir: &Path) -> u64 {
@@ -199,19 +207,22 @@ mod tests {
         }
         fs::create_dir_all(peers.join("7")).unwrap();
         fs::create_dir_all(peers.join("no-node")).unwrap();
-        let kept = kept_in(&peers, &Crashes::of(dir.path()));
+        let stored = list_boxes(&peers, &Crashes::of(dir.path()));
         assert_eq!(
-            kept.iter().map(|kept| kept.of).collect::<Vec<_>>(),
+            stored.iter().map(|stored| stored.of).collect::<Vec<_>>(),
             [NodeId(3), NodeId(7)]
         );
         assert_eq!(
-            (kept[0].bytes, kept[0].bytes_max),
+            (stored[0].bytes, stored[0].bytes_max),
             (2 * line(1).len() as u64, BOX_BYTES_MAX)
         );
-        assert_eq!(kept[0].newest.as_deref(), Some("1970-01-01T00:00:05.000Z"));
-        assert_eq!((kept[1].bytes, kept[1].newest.as_deref()), (0, None));
         assert_eq!(
-            kept_in(&dir.path().join("none"), &Crashes::of(dir.path())),
+            stored[0].newest.as_deref(),
+            Some("1970-01-01T00:00:05.000Z")
+        );
+        assert_eq!((stored[1].bytes, stored[1].newest.as_deref()), (0, None));
+        assert_eq!(
+            list_boxes(&dir.path().join("none"), &Crashes::of(dir.path())),
             []
         );
     }

@@ -32,11 +32,12 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 
-/// Samples shown of a node that is gone: its last fifteen minutes.
-const LAST_FIGURES: usize = 90;
-const LAST_LINES: usize = 20;
+/// The number of samples that are shown of a node that is gone. They cover its last fifteen
+/// minutes.
+const SAMPLES_MAX: usize = 90;
+const LOG_LINES_MAX: usize = 20;
 /// The limit for timeline entries, and also for crash reports.
-const LAST_ENTRIES: usize = 10;
+const ENTRIES_MAX: usize = 10;
 
 /// The internal state of a node, now or at its end.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -54,7 +55,7 @@ pub enum InsideView {
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
-    /// Who keeps its black box, and whose it keeps.
+    /// The nodes that keep a copy of its black box, and those whose black boxes it keeps.
     pub boxes: BoxesView,
 }
 
@@ -64,13 +65,15 @@ pub struct ThereView {
 pub struct LastView {
     pub node: NodeId,
     pub name: String,
-    /// Why it does not answer.
+    /// Why the node does not respond.
     pub why: String,
-    /// When the newest line that any node has of it was logged.
+    /// The time of its newest log line that any other node holds.
     pub heard: Option<String>,
+    /// The nodes that keep a copy of its logs.
     pub kept_by: Vec<StoredBoxView>,
     /// Its figures every ten seconds, oldest first.
     pub figures: Vec<LookView>,
+    /// The last lines of its log.
     pub log: Vec<LineView>,
     /// The last timeline entries that are about it or that it wrote.
     pub timeline: Vec<EntryView>,
@@ -84,26 +87,27 @@ pub struct LastView {
 pub struct LookView {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// By name. A missing figure was 0 or unknown.
+    /// The figures by name. A missing figure was 0 or unknown.
     #[serde(flatten, serialize_with = "as_numbers")]
     pub figures: BTreeMap<String, f64>,
 }
 
 /// What other nodes know about a node.
 #[derive(Debug, Clone, Default)]
-pub struct Around {
+pub struct PeerRecords {
     pub boxes: BoxesView,
-    /// Set if the node does not answer.
+    /// The node's last minutes, if it does not respond.
     pub last: Option<LastView>,
 }
 
 #[derive(Default)]
-struct Cached {
+struct CachedRecords {
     at: Option<Instant>,
-    around: Arc<Around>,
-    is_asked: bool,
+    records: Arc<PeerRecords>,
+    is_refreshing: bool,
 }
 
+/// Adds each figure to the schema as a numeric property.
 fn name_figures(schema: &mut Schema) {
     if let Some(fields) = schema
         .get_mut("properties")
@@ -127,19 +131,19 @@ fn as_numbers<S: Serializer>(
 }
 
 impl LookView {
-    fn of(look: &Look) -> Self {
-        let named = |figure| {
+    fn of(sample: &Look) -> Self {
+        let name_of = |figure| {
             FIGURES
                 .iter()
                 .find(|(known, _)| known == figure)
                 .map(|(_, name)| *name)
         };
-        let figures = look
+        let figures = sample
             .figures
             .iter()
-            .filter_map(|(figure, value)| Some((named(figure)?.to_owned(), *value)));
+            .filter_map(|(figure, value)| Some((name_of(figure)?.to_owned(), *value)));
         Self {
-            at: time::rfc3339(look.stamp.ms()),
+            at: time::rfc3339(sample.stamp.ms()),
             figures: figures.collect(),
         }
     }
@@ -160,7 +164,7 @@ pub struct LastMinutes {
     crash_reports: Arc<CrashReports>,
     introspection: Arc<Introspection>,
     /// The last result for each node, for live pages.
-    cache: Mutex<BTreeMap<NodeId, Cached>>,
+    cache: Mutex<BTreeMap<NodeId, CachedRecords>>,
 }
 
 impl LastMinutes {
@@ -187,8 +191,8 @@ impl LastMinutes {
     /// The internal state of a member, by number or name, or its last minutes if it does not
     /// answer. Fails with [`NodeError::PeerUnavailable`] if it does not answer and no other node
     /// has data of it.
-    pub async fn inside(&self, which: &str) -> Result<InsideView, NodeError> {
-        let node = self.control.node_named(which)?;
+    pub async fn inside(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
+        let node = self.control.node_named(name_or_id)?;
         let why = match self.introspection.inside_of(node).await {
             Ok(inside) => {
                 let boxes = self.black_box.boxes_of(node).await;
@@ -199,40 +203,51 @@ impl LastMinutes {
             }
             Err(why) => why,
         };
-        let last = self.last_of(node, why).await;
+
+        let last = self.last_minutes_of(node, why).await;
         let machine = self.control.state().machine_label(node);
-        last.map(|last| InsideView::Gone(Box::new(last)))
-            .ok_or(NodeError::PeerUnavailable { machine, why })
+        match last {
+            Some(last) => Ok(InsideView::Gone(Box::new(last))),
+            None => Err(NodeError::PeerUnavailable { machine, why }),
+        }
     }
 
-    /// `None` if no node that answers has data of `node`.
-    pub(crate) async fn last_of(&self, node: NodeId, why: &'static str) -> Option<LastView> {
-        let lines = LogQuery {
+    /// Assembles the last minutes of `node`, which does not respond for the reason `why`. Returns
+    /// `None` if no responding node has data of it.
+    pub(crate) async fn last_minutes_of(
+        &self,
+        node: NodeId,
+        why: &'static str,
+    ) -> Option<LastView> {
+        let log_query = LogQuery {
             node: Some(node),
-            lines_max: LAST_LINES,
+            lines_max: LOG_LINES_MAX,
             ..LogQuery::default()
         };
-        let entries = Filter {
+        let timeline_filter = Filter {
             node: Some(node),
-            limit: LAST_ENTRIES,
+            limit: ENTRIES_MAX,
             ..Filter::default()
         };
+
         let (boxes, figures, log, timeline, crashes) = tokio::join!(
             self.black_box.boxes_of(node),
             self.last_figures(node),
-            self.log_search.page(&lines),
-            self.timeline.view(&entries),
+            self.log_search.page(&log_query),
+            self.timeline.view(&timeline_filter),
             self.crash_reports.all(),
         );
+
         let log = log.map(|page| page.lines).unwrap_or_default();
-        let its = crashes
+        let node_crashes = crashes
             .crashes
             .into_iter()
             .filter(|view| view.crash.node == node);
-        let crashes: Vec<CrashView> = its.take(LAST_ENTRIES).collect();
+        let crashes: Vec<CrashView> = node_crashes.take(ENTRIES_MAX).collect();
         if boxes.kept_by.is_empty() && log.is_empty() && crashes.is_empty() {
             return None;
         }
+
         Some(LastView {
             node,
             name: self
@@ -258,14 +273,15 @@ impl LastMinutes {
 
     /// The node's last figures, merged from all copies.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
-        let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
+        let lines_max = u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
         let request = DiagnosisRequest::LogTail {
             of: Some(node),
             log: FIGURES_DIR.to_owned(),
             lines_max,
         };
-        let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
-        for said in self
+
+        let mut samples: BTreeMap<Stamp, Look> = BTreeMap::new();
+        for response in self
             .cluster
             .diagnose_all(
                 &request,
@@ -273,67 +289,70 @@ impl LastMinutes {
             )
             .await
         {
-            if let Ok(DiagnosisResponse::LogTail(told)) = said.found {
-                looks.extend(
-                    read_looks(node, &told)
+            if let Ok(DiagnosisResponse::LogTail(lines)) = response.found {
+                samples.extend(
+                    parse_samples(node, &lines)
                         .into_iter()
-                        .map(|look| (look.stamp, look)),
+                        .map(|sample| (sample.stamp, sample)),
                 );
             }
         }
-        let skip = looks.len().saturating_sub(LAST_FIGURES);
-        looks.values().skip(skip).map(LookView::of).collect()
+
+        let skip = samples.len().saturating_sub(SAMPLES_MAX);
+        samples.values().skip(skip).map(LookView::of).collect()
     }
 
-    /// Returns the cached result at once, and refreshes it in the background if it is old. For live
-    /// pages.
-    pub fn around_lately(self: &Arc<Self>, node: NodeId) -> Arc<Around> {
+    /// Returns the cached result at once, as live pages need, and refreshes it in the background if
+    /// it is old.
+    pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<PeerRecords> {
         let state = self.control.state();
-        let mut watched = self.cache.lock();
-        watched.retain(|node, _| state.members.contains_key(node));
+        let mut cache = self.cache.lock();
+        cache.retain(|node, _| state.members.contains_key(node));
         if !state.members.contains_key(&node) {
             return Arc::default();
         }
-        let seen = watched.entry(node).or_default();
-        if !seen.is_asked && seen.at.is_none_or(|at| at.elapsed() >= INSIDE_FRESH) {
-            seen.is_asked = true;
-            let here = self.clone();
+
+        let cached = cache.entry(node).or_default();
+        if !cached.is_refreshing && cached.at.is_none_or(|at| at.elapsed() >= INSIDE_FRESH) {
+            cached.is_refreshing = true;
+            let this = self.clone();
             worker::spawn("looking around", async move {
-                let (_inside, why) = here.introspection.inside_lately(node);
-                here.look_around(node, why).await;
+                let (_inside, why) = this.introspection.inside_lately(node);
+                this.refresh_records(node, why).await;
             });
         }
-        Arc::clone(&seen.around)
+        Arc::clone(&cached.records)
     }
 
     /// Refreshes the cached result. `why` is set if the node does not answer.
-    pub async fn look_around(&self, node: NodeId, why: Option<&'static str>) {
-        let around = match why {
-            None => Around {
+    pub async fn refresh_records(&self, node: NodeId, why: Option<&'static str>) {
+        let records = match why {
+            None => PeerRecords {
                 boxes: self.black_box.boxes_of(node).await,
                 last: None,
             },
-            Some(why) => Around {
+            Some(why) => PeerRecords {
                 boxes: BoxesView::default(),
-                last: self.last_of(node, why).await,
+                last: self.last_minutes_of(node, why).await,
             },
         };
+
         self.cache.lock().insert(
             node,
-            Cached {
+            CachedRecords {
                 at: Some(time::mono()),
-                around: Arc::new(around),
-                is_asked: false,
+                records: Arc::new(records),
+                is_refreshing: false,
             },
         );
     }
 }
 
 /// Parses the samples of `node`. Skips invalid lines and those of other nodes.
-fn read_looks(node: NodeId, told: &[Blob]) -> Vec<Look> {
-    let records = told
+fn parse_samples(node: NodeId, lines: &[Blob]) -> Vec<Look> {
+    let records = lines
         .iter()
-        .take(LAST_FIGURES)
+        .take(SAMPLES_MAX)
         .filter_map(|line| Record::parse(&line.0));
     records
         .filter(|record| record.node == node)

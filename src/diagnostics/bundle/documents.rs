@@ -1,5 +1,5 @@
-//! Reads the documents of a bundle. Any of them, and any field, may be missing: a collector failed,
-//! or another release answered.
+//! Reads the documents of a bundle. Any document or field may be missing, because a collector
+//! failed or a node of another release responded.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use serde_json::Value;
 pub type Documents = BTreeMap<&'static str, Value>;
 
 /// The text at a JSON pointer, or an empty string if it is missing.
-pub fn text(value: &Value, at: &str) -> String {
-    match value.pointer(at) {
+pub fn text(value: &Value, pointer: &str) -> String {
+    match value.pointer(pointer) {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),
         Some(Value::Array(items)) => items
@@ -22,27 +22,30 @@ pub fn text(value: &Value, at: &str) -> String {
     }
 }
 
-pub fn number(value: &Value, at: &str) -> Option<u64> {
-    value.pointer(at)?.as_u64()
+/// The unsigned integer at a JSON pointer.
+pub fn number(value: &Value, pointer: &str) -> Option<u64> {
+    value.pointer(pointer)?.as_u64()
 }
 
 /// Formats the byte count at a JSON pointer.
-pub fn mib(value: &Value, at: &str) -> Option<String> {
+pub fn mib(value: &Value, pointer: &str) -> Option<String> {
     Some(format!(
         "{:.1} MiB",
-        value.pointer(at)?.as_f64()? / f64::from(1 << 20)
+        value.pointer(pointer)?.as_f64()? / f64::from(1 << 20)
     ))
 }
 
-pub fn items<'d>(value: &'d Value, at: &str) -> &'d [Value] {
+/// The array at a JSON pointer, or an empty slice if it is missing.
+pub fn items<'d>(value: &'d Value, pointer: &str) -> &'d [Value] {
     value
-        .pointer(at)
+        .pointer(pointer)
         .and_then(Value::as_array)
         .map_or(&[], Vec::as_slice)
 }
 
-pub fn list<'d>(documents: &'d Documents, document: &str, at: &str) -> &'d [Value] {
+/// Like [`items`], for the document with the name `document`.
+pub fn list<'d>(documents: &'d Documents, document: &str, pointer: &str) -> &'d [Value] {
     documents
         .get(document)
-        .map_or(&[], |document| items(document, at))
+        .map_or(&[], |document| items(document, pointer))
 }

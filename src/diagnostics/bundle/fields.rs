@@ -13,7 +13,7 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 35] = [
+const IDENTIFYING_KEYS: [&str; 35] = [
     "backup_s3_url",
     "backup_s3_kms_key",
     "backup_s3_folder",
@@ -52,35 +52,36 @@ const OF_CUSTOMER: [&str; 35] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Class {
-    /// May leave unchanged. Names in its text are hidden on request.
+enum FieldClass {
+    /// The value may leave the site. Names in its text are hidden on request.
     Public,
-    /// If it is one word, Ringfort has chosen it from a fixed set, so it is no name. Otherwise like
-    /// [`Self::Public`].
+    /// A value of one word comes from a fixed set of Ringfort, so it is never hidden as a name. Any
+    /// other value is treated like [`Self::Public`].
     Keyword,
-    /// Identifies a person or thing at the customer.
+    /// The value identifies a person or thing at the customer.
     Identifying,
-    /// An object whose keys are data, not field names.
+    /// The value is an object whose keys are data, not field names.
     Map,
 }
 
-pub struct Fields(BTreeMap<&'static str, Class>);
+/// The class of each declared field, by its name.
+pub struct Fields(BTreeMap<&'static str, FieldClass>);
 
 impl Fields {
     /// Parses `fields.txt`.
     pub fn declared() -> Self {
         let mut fields = BTreeMap::new();
-        let mut class = Class::Public;
+        let mut class = FieldClass::Public;
         for word in include_str!("fields.txt")
             .lines()
             .filter(|line| !line.starts_with('#'))
             .flat_map(str::split_whitespace)
         {
             match word {
-                "PUBLIC" => class = Class::Public,
-                "KEYWORD" => class = Class::Keyword,
-                "IDENTIFYING" => class = Class::Identifying,
-                "MAP" => class = Class::Map,
+                "PUBLIC" => class = FieldClass::Public,
+                "KEYWORD" => class = FieldClass::Keyword,
+                "IDENTIFYING" => class = FieldClass::Identifying,
+                "MAP" => class = FieldClass::Map,
                 field => drop(fields.insert(field, class)),
             }
         }
@@ -93,29 +94,31 @@ impl Fields {
             Value::String(text) => *text = names.show(&without_secrets(text)),
             Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
             Value::Object(members) => {
-                // A row of the configuration.
-                let is_of_customer = members
+                // In a row of the configuration, the key decides whether the value is hidden.
+                let is_identifying = members
                     .get("key")
                     .and_then(Value::as_str)
-                    .is_some_and(|key| OF_CUSTOMER.contains(&key));
-                if let Some(value) = members.get_mut("value").filter(|_| is_of_customer) {
+                    .is_some_and(|key| IDENTIFYING_KEYS.contains(&key));
+                if is_identifying && let Some(value) = members.get_mut("value") {
                     hide(value, names);
                 }
-                // An admin's own words may name anybody.
-                for order in ["drain", "pause"] {
+
+                // The reason for a drain or a pause is free text of an admin, and may name anybody.
+                for command in ["drain", "pause"] {
                     if let Some(reason) = members
-                        .get_mut(order)
-                        .and_then(|order| order.get_mut("reason"))
+                        .get_mut(command)
+                        .and_then(|command| command.get_mut("reason"))
                     {
                         hide(reason, names);
                     }
                 }
+
                 for (name, member) in members.iter_mut() {
                     match self.0.get(name.as_str()) {
-                        Some(Class::Keyword) if member.as_str().is_some_and(is_keyword) => {}
-                        Some(Class::Public | Class::Keyword) => self.clean(member, names),
-                        Some(Class::Identifying) => hide(member, names),
-                        Some(Class::Map) => {
+                        Some(FieldClass::Keyword) if member.as_str().is_some_and(is_keyword) => {}
+                        Some(FieldClass::Public | FieldClass::Keyword) => self.clean(member, names),
+                        Some(FieldClass::Identifying) => hide(member, names),
+                        Some(FieldClass::Map) => {
                             // Clean each value alone, because its key is data.
                             match member.as_object_mut() {
                                 Some(inner) => inner
@@ -133,7 +136,7 @@ impl Fields {
     }
 }
 
-/// A text without tokens, and without the passwords and signatures of URLs.
+/// Removes tokens, and the passwords and signatures of URLs, from a text.
 pub fn without_secrets(text: &str) -> String {
     redact::addresses(&secrets::mask_tokens(text))
 }
@@ -143,6 +146,7 @@ fn is_keyword(text: &str) -> bool {
         .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
+/// Treats each string in `value` as one name, which becomes a pseudonym if names are hidden.
 fn hide(value: &mut Value, names: &mut Names) {
     match value {
         Value::String(text) => *text = names.replace(&without_secrets(text)),

@@ -22,12 +22,13 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// Entries in each list of past events. The timeline has the rest.
+/// The most entries in each list of past events. The timeline has the rest.
 const PAST_EVENTS_MAX: usize = 8;
-/// Stack frames that are shown: enough to see the caller.
+/// The number of stack frames that are shown. It is enough to see the caller.
 const FRAMES_MAX: usize = 3;
 /// Stack frames are truncated to this length, which drops their generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
+/// A pool that is used to this share of its limit is reported as full.
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
 const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
@@ -54,13 +55,14 @@ pub struct Finding {
     pub unknown: String,
     pub to_do: String,
     /// The consequences of this cause.
-    pub follow: Vec<String>,
+    pub consequences: Vec<String>,
     /// Lasting changes in the outcomes of the same resources, from about the same time.
-    pub beside: Vec<String>,
+    pub concurrent_changes: Vec<String>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
 }
 
+/// The findings of a bundle, in the groups in which the report shows them.
 #[derive(Debug)]
 pub struct Findings {
     /// The current problems.
@@ -76,7 +78,7 @@ pub struct Findings {
     /// Recent changes that can remove data or access, newest first.
     pub removals: Vec<String>,
     /// Cleared alarms, newest first.
-    pub over: Vec<String>,
+    pub cleared: Vec<String>,
 }
 
 impl Finding {
@@ -99,15 +101,16 @@ impl Findings {
         now.extend(operator_findings(documents));
 
         let mut trends = causes::join(documents, &mut now);
-        let mut silent = changes::column_changes(documents);
-        silent.extend(changes::dropped_feeds(documents));
-        silent.retain(|it| {
+        let mut unalarmed_changes = changes::column_changes(documents);
+        unalarmed_changes.extend(changes::dropped_feeds(documents));
+        // Drop the changes that another finding already links to.
+        unalarmed_changes.retain(|change| {
             !now.iter()
                 .chain(&trends)
                 .flat_map(|known| &known.linked)
-                .any(|line| line.contains(&it.since))
+                .any(|line| line.contains(&change.since))
         });
-        trends.extend(silent);
+        trends.extend(unalarmed_changes);
 
         let mut earlier = crash_findings(documents, &now);
         earlier.extend(loss_findings(documents));
@@ -120,7 +123,7 @@ impl Findings {
             latest: changes::latest(documents),
             earlier,
             removals: changes::removals(documents),
-            over: cleared_alarms(documents),
+            cleared: cleared_alarms(documents),
         }
     }
 }
@@ -167,13 +170,16 @@ impl fmt::Display for Findings {
     }
 }
 
+/// Makes one finding of each root alarm, and lists the alarms that follow from it as its
+/// consequences.
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let alarms: Vec<&Value> = list(documents, "alarms", "/alarms")
         .iter()
         .filter_map(|reported| reported.get("alarm"))
         .collect();
-    let mut lossy = network::packet_loss(documents);
+    let mut lossy_links = network::packet_loss(documents);
 
+    // Group the root alarms that several machines raise about themselves with one code.
     let mut groups: Vec<Vec<&Value>> = Vec::new();
     for root in alarms
         .iter()
@@ -199,47 +205,52 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let mut found = Vec::new();
     for roots in groups {
         let Some(root) = roots.first() else { continue };
-        let follows =
+        let is_consequence =
             |alarm: &&&Value| !roots.contains(alarm) && roots.contains(&root_of(&alarms, alarm));
-        let follow = alarms
+        let consequences = alarms
             .iter()
-            .filter(follows)
+            .filter(is_consequence)
             .map(|alarm| text(alarm, "/cause"));
-        if let Some(lossy) = lossy.as_mut().filter(|lossy| lossy.explains(root)) {
-            lossy
+
+        if let Some(lossy_links) = &mut lossy_links
+            && lossy_links.explains(root)
+        {
+            lossy_links
                 .finding
-                .follow
-                .extend([text(root, "/cause")].into_iter().chain(follow));
-            if lossy.finding.since.is_empty() {
-                lossy.finding.since = text(root, "/since");
+                .consequences
+                .extend([text(root, "/cause")].into_iter().chain(consequences));
+            if lossy_links.finding.since.is_empty() {
+                lossy_links.finding.since = text(root, "/since");
             }
             continue;
         }
 
         let mut finding = network::explain_silence(documents, root)
             .unwrap_or_else(|| merge_same_alarms(root, &roots));
-        finding.follow.extend(follow);
+        finding.consequences.extend(consequences);
         finding.code = Code::named(&text(root, "/code"));
+
         let codes = alarms
             .iter()
-            .filter(follows)
+            .filter(is_consequence)
             .filter_map(|alarm| Code::named(&text(alarm, "/code")));
         finding.is_critical = codes
             .chain(finding.code)
             .any(|code| code.severity() == Severity::Critical);
+
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flooding_log_line(documents, root));
         found.push(finding);
     }
-    found.extend(lossy.map(|lossy| lossy.finding));
+    found.extend(lossy_links.map(|lossy_links| lossy_links.finding));
     found
 }
 
 /// The alarm that caused `alarm`. If both are about a machine, it must be the same machine.
 fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let code = alarm.get("follows_from")?.as_str()?;
-    let fits = |other: &Value| {
+    let is_same_machine = |other: &Value| {
         number(alarm, "/node")
             .zip(number(other, "/node"))
             .is_none_or(|(one, other)| one == other)
@@ -247,9 +258,10 @@ fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     alarms
         .iter()
         .copied()
-        .find(|other| text(other, "/code") == code && fits(other))
+        .find(|other| text(other, "/code") == code && is_same_machine(other))
 }
 
+/// Follows the chain of causes from `alarm` to its first alarm.
 fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     // A chain of causes cannot be longer than the number of codes.
     (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
@@ -318,12 +330,12 @@ fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d
 
 /// Describes the operator's command that the timeline records as the cause of `entry`.
 fn causing_command(documents: &Documents, entry: &Value) -> Option<String> {
-    let order =
-        entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
+    let command =
+        entries(documents, "ordered").find(|command| command.get("id") == entry.get("cause"))?;
     Some(format!(
         "It began after this order, at {}: {}",
-        text(order, "/at"),
-        text(order, "/text")
+        text(command, "/at"),
+        text(command, "/text")
     ))
 }
 
@@ -348,23 +360,34 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
     ))
 }
 
+/// Reports machines with a low processor limit, unless they already raise `starved`.
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     let alarms = list(documents, "alarms", "/alarms");
-    let limited = list(documents, "machines", "/machines").iter().filter_map(|machine| {
-        let percent = number(machine, "/process/cpu_limit_percent").filter(|limit| *limit < CPU_LIMIT_LOW_PERCENT)?;
-        let is_starved_alarm = |reported: &Value| {
-            text(reported, "/alarm/code") == "starved" && reported.pointer("/alarm/node") == machine.get("node")
+
+    let mut found = Vec::new();
+    for machine in list(documents, "machines", "/machines") {
+        let Some(percent) = number(machine, "/process/cpu_limit_percent") else {
+            continue;
         };
-        (!alarms.iter().any(is_starved_alarm)).then(|| Finding {
+        let is_starved_alarm = |reported: &Value| {
+            text(reported, "/alarm/code") == "starved"
+                && reported.pointer("/alarm/node") == machine.get("node")
+        };
+        if percent >= CPU_LIMIT_LOW_PERCENT || alarms.iter().any(is_starved_alarm) {
+            continue;
+        }
+
+        found.push(Finding {
             cause: format!(
                 "{} may use only {percent} % of one processor. Under load its requests are slow.",
                 text(machine, "/name")
             ),
-            to_do: "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).".to_owned(),
+            to_do: "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container)."
+                .to_owned(),
             ..Finding::default()
-        })
-    });
-    limited.collect()
+        });
+    }
+    found
 }
 
 /// Reports pools that are nearly full. A full pool closes idle connections or ends long polls
@@ -474,33 +497,35 @@ fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
         now.iter()
             .any(|finding| finding.errors.contains(&text(crash, "/reason")))
     };
+
     let newest = crashes
         .iter()
         .filter(|crash| !is_current(crash) && seen.insert(key(crash)))
         .take(PAST_EVENTS_MAX);
-    let times = |crash: &Value| {
+    let count = |crash: &Value| {
         let alike = crashes.iter().filter(|other| key(other) == key(crash));
         alike
             .map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1))
             .fold(0, u64::saturating_add)
     };
     newest
-        .map(|crash| crash_finding(crash, times(crash)))
+        .map(|crash| crash_finding(crash, count(crash)))
         .collect()
 }
 
-fn crash_finding(crash: &Value, times: u64) -> Finding {
+fn crash_finding(crash: &Value, count: u64) -> Finding {
     let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
-    let what = if text(crash, "/fatal") == "false" {
+    let outcome = if text(crash, "/fatal") == "false" {
         "met a bug and went on"
     } else {
         "went down"
     };
-    let repeats = if times > 1 {
-        format!(", {times} times")
+    let repeats = if count > 1 {
+        format!(", {count} times")
     } else {
         String::new()
     };
+
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
     if kind == "app" {
         let stack = frames.take(FRAMES_MAX).collect::<Vec<_>>().join(" < ");
@@ -521,7 +546,7 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
         };
     }
 
-    let frames = telling_frames(crash);
+    let frames = relevant_frames(crash);
     let mut evidence = Vec::new();
     if !frames.is_empty() {
         evidence.push(format!("Stack: {}", frames.join(" < ")));
@@ -577,7 +602,7 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
     };
 
     Finding {
-        cause: format!("Ringfort on {name} {what}{repeats}: {reason}"),
+        cause: format!("Ringfort on {name} {outcome}{repeats}: {reason}"),
         since: text(crash, "/at"),
         evidence,
         unknown: unknown.to_owned(),
@@ -588,7 +613,7 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
 
 /// The first frames of the crashed thread, without those of the panic machinery, a lock or the C
 /// library.
-fn telling_frames(crash: &Value) -> Vec<String> {
+fn relevant_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
     let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
         // Frames are numbered, and the heading of the next thread is not.
@@ -638,7 +663,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
                 ),
                 since: text(entry, "/at"),
                 to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
-                follow: ended.map(with_time).into_iter().collect(),
+                consequences: ended.map(with_time).into_iter().collect(),
                 ..Finding::default()
             }
         });

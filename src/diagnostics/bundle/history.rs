@@ -37,9 +37,11 @@ const STEPS_MAX: usize = 100;
 pub struct Step {
     #[schemars(transform = schema::time)]
     pub at: String,
+    /// Who took the step.
     pub by: String,
     /// The client's address. Null for the control socket.
     pub from: Option<IpAddr>,
+    /// A description of the step.
     pub what: String,
     /// Null if an older release recorded this step outside the audit log.
     #[serde(default)]
@@ -128,23 +130,26 @@ impl Bundles {
         }
     }
 
-    /// The oldest step in the local file, after `audited` is removed from it. `None` also if the
-    /// disk fails.
+    /// Removes `audited` from the local file, and returns the oldest remaining step. Returns `None`
+    /// if there is none, or if the disk fails.
     async fn oldest_unaudited(self: &Arc<Self>, audited: Option<Step>) -> Option<Step> {
         let this = self.clone();
         let doing = "reading who got bundles";
         let reading = worker::block(doing, move || {
-            let _guard = this.noting.lock();
+            let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_FILE);
 
-            // A file that cannot be rewritten must not put the same step into the audit again and
-            // again.
+            // Clear the flag first. If the file cannot be rewritten, the same step must not enter
+            // the audit log repeatedly.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
             let mut steps = read(&path).map_err(|source| NodeError::Io { doing, source })?;
-            if let Some(audited) = audited.filter(|it| steps.contains(it)) {
+            if let Some(audited) = audited
+                && steps.contains(&audited)
+            {
                 steps.retain(|step| *step != audited);
                 write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
             }
+
             this.may_have_unaudited
                 .store(!steps.is_empty(), Ordering::Relaxed);
             Ok(steps.into_iter().next())
@@ -152,13 +157,14 @@ impl Bundles {
         tokio::time::timeout(TIMEOUT, reading).await.ok()?.ok()?
     }
 
+    /// Writes a step to the audit log, or to the local file if that fails.
     async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
-        let noted = tokio::time::timeout(
+        let recorded = tokio::time::timeout(
             TIMEOUT,
             self.control.record_audit(caller, action, what.clone()),
         )
         .await;
-        if matches!(noted, Ok(Ok(_))) {
+        if matches!(recorded, Ok(Ok(_))) {
             return;
         }
 
@@ -174,7 +180,7 @@ impl Bundles {
         let this = self.clone();
         let doing = "noting who got a bundle";
         let writing = worker::block(doing, move || {
-            let _guard = this.noting.lock();
+            let _guard = this.history_lock.lock();
             this.may_have_unaudited.store(true, Ordering::Relaxed);
             append(&this.disk.dir().join(UNAUDITED_FILE), step)
                 .map_err(|source| NodeError::Io { doing, source })

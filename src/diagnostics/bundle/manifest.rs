@@ -9,10 +9,12 @@ use crate::bundle::documents::{Documents, items, text};
 use crate::bundle::{FileView, SUMMARY, report};
 use ringfort_base::{checksum, codec, time};
 
-/// A source of documents, like the next two.
-pub const ALL: &str = "all machines";
-pub const HERE: &str = "the machine that made the bundle";
-pub const DISK: &str = "the disk of the machine that made the bundle";
+/// The source of a document that was collected from the whole cluster.
+pub const ALL_MACHINES: &str = "all machines";
+/// The source of a document that holds only this node's view.
+pub const THIS_MACHINE: &str = "the machine that made the bundle";
+/// The source of a document that was read from files while no node ran.
+pub const LOCAL_DISK: &str = "the disk of the machine that made the bundle";
 
 /// How a document was collected.
 pub struct Origin {
@@ -22,24 +24,22 @@ pub struct Origin {
     pub failed: Option<String>,
 }
 
-/// The files in path order. A file whose collector failed has no bytes and no hash.
+/// Builds the files of a bundle: the documents, the logs and the report. A file whose collector
+/// failed has no bytes and no hash.
 pub fn files(
     documents: &Documents,
     origins: &BTreeMap<&'static str, Origin>,
-    me: &str,
+    machine_name: &str,
     now_ms: u64,
 ) -> Result<Vec<(FileView, Vec<u8>)>, String> {
     let mut files = Vec::new();
     let mut gaps = Vec::new();
-    for (
-        name,
-        Origin {
+    for (name, origin) in origins {
+        let Origin {
             source,
             took_ms,
             failed,
-        },
-    ) in origins
-    {
+        } = origin;
         let path = if *name == SUMMARY {
             format!("{name}.json")
         } else {
@@ -50,27 +50,29 @@ pub fn files(
             .map(serde_json::to_vec_pretty)
             .transpose()
             .map_err(|error| error.to_string())?;
-        // The report names silent machines itself.
+
+        // Leave out the machines that did not respond, because the report names them itself.
         gaps.extend(
             failed
                 .clone()
-                .or_else(|| older(document?))
+                .or_else(|| describe_truncation(document?))
                 .map(|why| format!("{path}: {why}")),
         );
-        files.push(file(
+        files.push(file_entry(
             path,
             bytes.unwrap_or_default(),
             source,
             *took_ms,
-            failed.clone().or_else(|| cut(document?)),
+            failed.clone().or_else(|| describe_gaps(document?)),
         ));
     }
-    let begun = time::mono();
+
+    let started = time::mono();
     let logs = report::plain_logs(documents);
-    let took_ms = time::millis(begun.elapsed());
-    let missing = documents.get("log").and_then(cut);
+    let took_ms = time::millis(started.elapsed());
+    let missing = documents.get("log").and_then(describe_gaps);
     for (name, log) in logs {
-        files.push(file(
+        files.push(file_entry(
             format!("logs/{name}.log"),
             log.into(),
             "data/log.json",
@@ -78,20 +80,22 @@ pub fn files(
             missing.clone(),
         ));
     }
-    let begun = time::mono();
-    let missing = joined(&gaps);
-    let page = report::render(documents, gaps, me, now_ms).map_err(|error| error.to_string())?;
-    files.push(file(
+
+    let started = time::mono();
+    let missing = join_reasons(&gaps);
+    let page =
+        report::render(documents, gaps, machine_name, now_ms).map_err(|error| error.to_string())?;
+    files.push(file_entry(
         "report.html".to_owned(),
         page.into(),
         "data/*.json",
-        time::millis(begun.elapsed()),
+        time::millis(started.elapsed()),
         missing,
     ));
     Ok(files)
 }
 
-fn file(
+fn file_entry(
     path: String,
     bytes: Vec<u8>,
     source: &'static str,
@@ -116,28 +120,38 @@ fn file(
     )
 }
 
-/// The gaps that a document reports in itself.
-fn cut(document: &Value) -> Option<String> {
+/// Describes what a document reports as missing from it: older entries, and the data of machines
+/// that did not respond or have left.
+fn describe_gaps(document: &Value) -> Option<String> {
     let unanswered = document
         .get("unanswered")
         .and_then(Value::as_object)
         .into_iter()
         .flatten();
     let unanswered = unanswered.map(|(node, why)| format!("machine {node}: {}", text(why, "")));
+
     let silent = items(document, "/silent")
         .iter()
         .chain(items(document, "/unheard"));
-    let silent =
-        silent.map(|one| format!("machine {}: {}", text(one, "/node"), text(one, "/reason")));
+    let silent = silent.map(|machine| {
+        format!(
+            "machine {}: {}",
+            text(machine, "/node"),
+            text(machine, "/reason")
+        )
+    });
+
     let gone = items(document, "/machines")
         .iter()
         .filter(|machine| machine.get("why").is_some());
     let gone = gone.map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
+
     let departed = items(document, "/departed")
         .iter()
         .map(|node| format!("machine {node}: it has left the cluster"));
-    joined(
-        &older(document)
+
+    join_reasons(
+        &describe_truncation(document)
             .into_iter()
             .chain(unanswered)
             .chain(silent)
@@ -147,13 +161,14 @@ fn cut(document: &Value) -> Option<String> {
     )
 }
 
-fn older(document: &Value) -> Option<String> {
+/// Reports that a document was truncated.
+fn describe_truncation(document: &Value) -> Option<String> {
     document
         .get("more")?
         .as_bool()?
         .then(|| "older entries were left out for size or time".to_owned())
 }
 
-fn joined(reasons: &[String]) -> Option<String> {
+fn join_reasons(reasons: &[String]) -> Option<String> {
     (!reasons.is_empty()).then(|| reasons.join("; "))
 }

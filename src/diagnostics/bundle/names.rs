@@ -15,11 +15,12 @@ use ringfort_proto::resource::{USERS, VISITORS};
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
-/// The common words of Ringfort's messages. Any other name is hidden wherever it stands.
-const OWN_WORDS: &str = include_str!("words.txt");
+/// The common words of Ringfort's messages. A name that equals one of them is hidden only where it
+/// is used as a name. Any other name is hidden everywhere.
+const COMMON_WORDS: &str = include_str!("words.txt");
 /// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose
 /// texts come without typed resources.
-const NAMED: [&str; 14] = [
+const NAME_PREFIXES: [&str; 14] = [
     "document `",
     "index `",
     "queue `",
@@ -36,17 +37,19 @@ const NAMED: [&str; 14] = [
     "`, in `",
 ];
 
+/// Whether a bundle shows the customer's names, or replaces them with pseudonyms.
 pub enum Names {
     Shown,
-    Hidden(Box<Hidden>),
+    Hidden(Box<Pseudonyms>),
 }
 
-/// The names of one cluster.
-pub struct Hidden {
+/// The names of one cluster, and their pseudonyms.
+pub struct Pseudonyms {
     key: HmacKey,
     /// Finds all known names in a text.
     finder: Option<AhoCorasick>,
     known: Vec<String>,
+    /// The name behind each pseudonym that was used so far.
     table: BTreeMap<String, String>,
 }
 
@@ -65,7 +68,7 @@ impl Names {
                 .into_iter()
                 .chain(host)
         });
-        let others = state
+        let resource_names = state
             .users
             .keys()
             .chain(state.buckets.keys())
@@ -78,7 +81,8 @@ impl Names {
             .values()
             .map(|token| token.name.clone())
             .chain(state.sections.fleets.keys().cloned());
-        let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
+
+        let mut known: Vec<String> = members.chain(resource_names).chain(tokens).collect();
         known.extend(
             state
                 .sections
@@ -87,7 +91,9 @@ impl Names {
                 .flat_map(|schema| &schema.strong)
                 .map(|field| field.trim_start_matches('/').to_owned()),
         );
-        documents.for_each(|document| collect_names(document, &mut known));
+        for document in documents {
+            collect_names(document, &mut known);
+        }
 
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
         for entry in [Chain::All, Chain::Sessions]
@@ -101,12 +107,12 @@ impl Names {
                     .iter()
                     .map(|resource| resource.name.clone()),
             );
-            let quoted = NAMED
+            let quoted = NAME_PREFIXES
                 .iter()
                 .filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
             known.extend(quoted.map(|(name, _)| name.to_owned()));
 
-            // The servers of sinks, sources, tasks and the app.
+            // URLs in the entry name the servers of sinks, sources, tasks and the app.
             known.extend(hosts_of_urls(&entry.what));
         }
 
@@ -125,17 +131,18 @@ impl Names {
         });
         known.sort_unstable();
         known.dedup();
+
         let key = HmacKey::new(
             &state
                 .birth
                 .as_ref()
-                .map_or([0; 32], |birth| birth.context_secret),
+                .map_or([0; 32], |identity| identity.context_secret),
         );
         let finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
             .build(&known)
             .ok();
-        Self::Hidden(Box::new(Hidden {
+        Self::Hidden(Box::new(Pseudonyms {
             key,
             finder,
             known,
@@ -145,20 +152,24 @@ impl Names {
 
     /// The text with pseudonyms for the names in it, if names are hidden.
     pub fn show(&mut self, text: &str) -> String {
-        let Self::Hidden(hidden) = self else {
+        let Self::Hidden(pseudonyms) = self else {
             return text.to_owned();
         };
-        let text = &hidden.without_private(text);
-        // A prefix may contain any character, and the text may be cut short, so all the rest is
-        // hidden.
+        let text = &pseudonyms.without_private(text);
+
+        // A token's key prefixes may contain any character, and the text may be truncated, so hide
+        // everything after `TOKEN_AREAS`.
         let Some((before, areas)) = text.split_once(TOKEN_AREAS) else {
-            return hidden.without_names(text);
+            return pseudonyms.without_names(text);
         };
+
         let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
-        let areas: Vec<String> = areas.map(|area| hidden.pseudonym("name", area)).collect();
+        let areas: Vec<String> = areas
+            .map(|area| pseudonyms.pseudonym("name", area))
+            .collect();
         format!(
             "{}{TOKEN_AREAS}{}`",
-            hidden.without_names(before),
+            pseudonyms.without_names(before),
             areas.join("`, `")
         )
     }
@@ -168,24 +179,24 @@ impl Names {
         match self {
             Self::Shown => name.to_owned(),
             Self::Hidden(_) if ["", USERS, VISITORS].contains(&name) => name.to_owned(),
-            Self::Hidden(hidden) => hidden.pseudonym("name", name),
+            Self::Hidden(pseudonyms) => pseudonyms.pseudonym("name", name),
         }
     }
 
     /// What the pseudonyms stand for.
     pub fn table(&self) -> BTreeMap<String, String> {
-        if let Self::Hidden(hidden) = self {
-            hidden.table.clone()
+        if let Self::Hidden(pseudonyms) = self {
+            pseudonyms.table.clone()
         } else {
             BTreeMap::new()
         }
     }
 }
 
-/// Whether one of [`OWN_WORDS`] stands between two texts as a word, although something has that
-/// name. Where Ringfort writes a name, it is quoted, the author before a colon, a whole value, or
-/// part of a path or a command.
-fn is_own_word(before: &str, behind: &str) -> bool {
+/// Whether one of [`COMMON_WORDS`] is used as an ordinary word between the texts `before` and
+/// `after`, although something has that name. Where Ringfort writes a name, it is quoted, the
+/// author before a colon, a whole value, or part of a path or a command.
+fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
         .any(|prefix| before.ends_with(prefix))
@@ -195,11 +206,11 @@ fn is_own_word(before: &str, behind: &str) -> bool {
 
     let is_quoted = before.matches('`').count() % 2 == 1 || before.matches('"').count() % 2 == 1;
     let is_value_or_author =
-        ["", "source ", "app "].contains(&before) && (behind.is_empty() || behind.starts_with(':'));
+        ["", "source ", "app "].contains(&before) && (after.is_empty() || after.starts_with(':'));
     let starts_word = before.is_empty() || before.ends_with([' ', '(']);
-    let rest = behind
+    let rest = after
         .strip_prefix("'s")
-        .unwrap_or(behind)
+        .unwrap_or(after)
         .trim_start_matches(['.', ',', ':', ';', ')']);
     let ends_word = rest.is_empty() || rest.starts_with(char::is_whitespace);
     starts_word && ends_word && !is_quoted && !is_value_or_author
@@ -229,15 +240,18 @@ fn collect_names(value: &Value, names: &mut Vec<String>) {
             .filter_map(|resource| resource.get("object"))
             .chain(fields.get("bucket"));
         names.extend(found.filter_map(Value::as_str).map(str::to_owned));
-        fields
-            .values()
-            .for_each(|field| collect_names(field, names));
+
+        for field in fields.values() {
+            collect_names(field, names);
+        }
     } else if let Some(items) = value.as_array() {
-        items.iter().for_each(|item| collect_names(item, names));
+        for item in items {
+            collect_names(item, names);
+        }
     }
 }
 
-impl Hidden {
+impl Pseudonyms {
     fn pseudonym(&mut self, kind: &str, name: &str) -> String {
         let [a, b, c, ..] = self.key.mac_16(&[b"pseudonym", name.as_bytes()]);
         let pseudonym = format!("{kind}-{a:02x}{b:02x}{c:02x}");
@@ -257,42 +271,46 @@ impl Hidden {
         shown
     }
 
+    /// Hides the known names, quoted names and addresses in a text.
     fn without_names(&mut self, text: &str) -> String {
         let is_part_of_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
-        let found: Vec<_> = self
+        let matches: Vec<_> = self
             .finder
             .iter()
             .flat_map(|finder| finder.find_iter(text))
             .collect();
+
         let mut shown = String::with_capacity(text.len());
-        let mut at = 0;
-        for found in found {
+        let mut copied_end = 0;
+        for found in matches {
             let before = text.get(..found.start()).unwrap_or_default();
-            let behind = text.get(found.end()..).unwrap_or_default();
-            if is_part_of_word(before.chars().next_back()) || is_part_of_word(behind.chars().next())
+            let after = text.get(found.end()..).unwrap_or_default();
+            if is_part_of_word(before.chars().next_back()) || is_part_of_word(after.chars().next())
             {
                 continue;
             }
             let Some(name) = self.known.get(found.pattern().as_usize()).cloned() else {
                 continue;
             };
-            if OWN_WORDS.split_whitespace().any(|word| word == name) && is_own_word(before, behind)
+            if COMMON_WORDS.split_whitespace().any(|word| word == name)
+                && is_ordinary_word(before, after)
             {
                 continue;
             }
 
-            shown.push_str(text.get(at..found.start()).unwrap_or_default());
+            shown.push_str(text.get(copied_end..found.start()).unwrap_or_default());
             shown.push_str(&self.pseudonym("name", &name));
-            at = found.end();
+            copied_end = found.end();
         }
-        shown.push_str(text.get(at..).unwrap_or_default());
+
+        shown.push_str(text.get(copied_end..).unwrap_or_default());
         let shown = self.without_quoted(shown);
         self.without_addresses(&shown)
     }
 
     /// Hides whatever a sentence quotes as a name, even if that name is no longer in use.
     fn without_quoted(&mut self, mut text: String) -> String {
-        for before in NAMED {
+        for before in NAME_PREFIXES {
             let mut from = 0;
             while let Some(begin) = text
                 .get(from..)
@@ -306,6 +324,7 @@ impl Hidden {
                 else {
                     break;
                 };
+
                 let name = text.get(begin..end).unwrap_or_default().to_owned();
                 from = end;
                 if !name.is_empty() && !name.starts_with("name-") {
@@ -320,28 +339,29 @@ impl Hidden {
 
     /// Hides IPv4 and IPv6 addresses, except loopback and unspecified ones.
     fn without_addresses(&mut self, text: &str) -> String {
-        let is_of_one = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
+        let is_address_char = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
         let mut shown = String::with_capacity(text.len());
         let mut rest = text;
-        while let Some(begin) = rest.find(is_of_one) {
+        while let Some(begin) = rest.find(is_address_char) {
             let (before, word) = rest.split_at(begin);
-            let end = word.find(|c| !is_of_one(c)).unwrap_or(word.len());
-            let (word, behind) = word.split_at(end);
+            let end = word.find(|c| !is_address_char(c)).unwrap_or(word.len());
+            let (word, after) = word.split_at(end);
             shown.push_str(before);
+
             let is_letter = |c: char| c.is_alphanumeric() || c == '_';
             // Module paths contain colons too.
-            let is_part = shown.ends_with(is_letter) || behind.starts_with(is_letter);
-            shown.push_str(&if is_part {
+            let is_inside_word = shown.ends_with(is_letter) || after.starts_with(is_letter);
+            shown.push_str(&if is_inside_word {
                 word.to_owned()
             } else {
                 self.without_address(word)
             });
-            rest = behind;
+            rest = after;
         }
         shown + rest
     }
 
-    /// A port or the end of a sentence may follow the address in `word`.
+    /// Hides the address at the start of `word`. A port or the end of a sentence may follow it.
     fn without_address(&mut self, word: &str) -> String {
         let ends = word
             .char_indices()
@@ -349,10 +369,10 @@ impl Hidden {
             .map(|(at, _)| at)
             .chain([word.len()]);
         for end in ends.collect::<Vec<_>>().into_iter().rev() {
-            let (address, behind) = word.split_at(end);
+            let (address, after) = word.split_at(end);
             match address.parse::<IpAddr>() {
                 Ok(ip) if ip.is_loopback() || ip.is_unspecified() => return word.to_owned(),
-                Ok(ip) => return self.pseudonym("ip", &ip.to_string()) + behind,
+                Ok(ip) => return self.pseudonym("ip", &ip.to_string()) + after,
                 Err(_) => {}
             }
         }
@@ -427,13 +447,13 @@ mod tests {
     #[test]
     fn names_and_addresses_are_hidden_and_words_are_not() {
         let mut state = State::default();
-        let birth = ClusterIdentity {
+        let identity = ClusterIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
             at_ms: 1,
             context_secret: [3; 32],
         };
-        state.apply(Command::Begin(birth)).unwrap();
+        state.apply(Command::Begin(identity)).unwrap();
         let user = User {
             password_hash: NO_PASSWORD.to_owned(),
             scopes: Vec::new(),

@@ -17,8 +17,8 @@ use ringfort_cluster::members::state_for_display;
 use ringfort_observe::outcomes::traffic::duration_text;
 
 /// The size of a chart, in SVG units.
-const WIDTH: f64 = 600.0;
-const HEIGHT: f64 = 60.0;
+const CHART_WIDTH: f64 = 600.0;
+const CHART_HEIGHT: f64 = 60.0;
 
 #[derive(Template)]
 #[template(path = "bundle/report.html")]
@@ -29,8 +29,8 @@ struct Report<'d> {
     availability: String,
     tables: Vec<Table>,
     charts: Vec<Chart>,
-    crashes: Vec<Crash>,
-    lines: Vec<Line>,
+    crashes: Vec<CrashSection>,
+    lines: Vec<LogLine>,
     missing: Vec<String>,
 }
 
@@ -43,22 +43,25 @@ struct Table {
 
 struct Chart {
     title: String,
+    /// The times of the first and the last point.
     span: (String, String),
+    /// The line as an SVG path.
     path: String,
+    /// The label at the top of the vertical axis.
     top: String,
 }
 
-struct Crash {
+struct CrashSection {
     title: String,
     lines: Vec<String>,
 }
 
-struct Line {
+struct LogLine {
     level: String,
     text: String,
 }
 
-/// `missing` lists what the collectors left out.
+/// Renders the report as HTML. `missing` lists what the collectors left out.
 pub fn render(
     documents: &Documents,
     mut missing: Vec<String>,
@@ -66,6 +69,28 @@ pub fn render(
     now_ms: u64,
 ) -> Result<String, askama::Error> {
     missing.extend(gaps(documents));
+    let tables = all_tables(documents);
+    let made = time::rfc3339(now_ms);
+    let findings = Findings::of(documents);
+    let charts = charts(documents);
+    let crashes = crashes(documents);
+    let lines = lines(documents);
+    Report {
+        me,
+        made,
+        findings,
+        availability: availability(documents),
+        tables,
+        charts,
+        crashes,
+        lines,
+        missing,
+    }
+    .render()
+}
+
+/// The tables of the report in the order in which it shows them, without the empty ones.
+fn all_tables(documents: &Documents) -> Vec<Table> {
     let mut tables = vec![
         table(
             "checks",
@@ -94,7 +119,7 @@ pub fn render(
                 ("Release", "/release"),
             ],
         ),
-        links(documents),
+        links_table(documents),
         table(
             "timeline",
             "What changed in the last three days",
@@ -122,49 +147,41 @@ pub fn render(
             ],
         ),
     ];
+
     tables.splice(
         1..1,
-        of_use(documents)
+        usage_tables(documents)
             .into_iter()
             .chain(features::tables(documents)),
     );
     for machine in list(documents, "machines", "/machines") {
-        tables.push(inside(machine));
+        tables.push(machine_table(machine));
     }
-    // Newest first, because people ask about the latest change.
-    tables
-        .iter_mut()
-        .filter(|table| table.id == "timeline")
-        .for_each(|table| table.rows.reverse());
+
+    // The timeline shows the newest entry first, because readers usually want the latest change.
+    for table in &mut tables {
+        if table.id == "timeline" {
+            table.rows.reverse();
+        }
+    }
     tables.retain(|table| !table.rows.is_empty());
-    let made = time::rfc3339(now_ms);
-    let findings = Findings::of(documents);
-    let charts = charts(documents);
-    let crashes = crashes(documents);
-    let lines = lines(documents);
-    Report {
-        me,
-        made,
-        findings,
-        availability: availability(documents),
-        tables,
-        charts,
-        crashes,
-        lines,
-        missing,
-    }
-    .render()
+    tables
 }
 
 fn availability(documents: &Documents) -> String {
-    documents.get("availability").map_or_else(String::new, |it| {
-  let [percent, since, count, down_s] = ["/percent", "/since", "/outage_count", "/down_s"].map(|at| text(it, at));
-  format!("Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all.")
- })
+    let Some(document) = documents.get("availability") else {
+        return String::new();
+    };
+
+    let [percent, since, count, down_s] =
+        ["/percent", "/since", "/outage_count", "/down_s"].map(|at| text(document, at));
+    format!(
+        "Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all."
+    )
 }
 
-/// Refused requests, outages and the runs of tasks.
-fn of_use(documents: &Documents) -> [Table; 3] {
+/// The tables of refused requests, outages and the runs of tasks.
+fn usage_tables(documents: &Documents) -> [Table; 3] {
     let refused = [
         ("Code", "/code"),
         ("Token", "/token"),
@@ -183,6 +200,7 @@ fn of_use(documents: &Documents) -> [Table; 3] {
         ("Seconds", "/seconds"),
         ("Cause", "/cause"),
     ];
+
     let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {
         let cells =
             |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
@@ -234,6 +252,7 @@ fn gaps(documents: &Documents) -> Vec<String> {
             text(machine, "/reason")
         )
     });
+
     let crashes = list(documents, "crashes", "/unheard").iter();
     let crashes = crashes.map(|node| {
         format!(
@@ -246,12 +265,12 @@ fn gaps(documents: &Documents) -> Vec<String> {
 }
 
 /// One row for each machine's view of each other one.
-fn links(documents: &Documents) -> Table {
+fn links_table(documents: &Documents) -> Table {
     let rows = list(documents, "machines", "/machines")
         .iter()
         .flat_map(|machine| {
             items(machine, "/peers").iter().map(move |peer| {
-                let [name, state, trip, late, pings, breaks, detail] = [
+                let [name, state, round_trip, late, pings, breaks, detail] = [
                     "/name",
                     "/state",
                     "/round_trip_ms",
@@ -265,7 +284,7 @@ fn links(documents: &Documents) -> Table {
                     text(machine, "/name"),
                     name,
                     state,
-                    trip,
+                    round_trip,
                     format!("{late} of {pings}"),
                     breaks,
                     detail,
@@ -289,6 +308,8 @@ fn links(documents: &Documents) -> Table {
     }
 }
 
+/// Builds a table with one row for each item of the array at the pointer `at` in `document`. Each
+/// column is a heading and a pointer into the item.
 fn table(
     id: &'static str,
     title: &str,
@@ -311,6 +332,7 @@ fn table(
             .unwrap_or_default(),
         _ => text(item, at),
     };
+
     let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();
     let rows = list(documents, document, at).iter().map(row).collect();
     Table {
@@ -323,10 +345,10 @@ fn table(
 
 /// The internal state of a machine. Of the configuration it shows only values that differ from the
 /// default.
-fn inside(machine: &Value) -> Table {
+fn machine_table(machine: &Value) -> Table {
     let name = text(machine, "/name");
     let mut rows = Vec::new();
-    for (what, at) in [
+    for (label, at) in [
         ("Does not answer", "/why"),
         ("Last heard", "/heard"),
         ("Runs for, seconds", "/process/uptime_s"),
@@ -335,9 +357,10 @@ fn inside(machine: &Value) -> Table {
     ] {
         let value = text(machine, at);
         if !value.is_empty() {
-            rows.push(vec![what.to_owned(), value, String::new()]);
+            rows.push(vec![label.to_owned(), value, String::new()]);
         }
     }
+
     let sizes = [
         ("Memory", "/process/memory"),
         ("Memory limit", "/process/memory_limit"),
@@ -346,15 +369,16 @@ fn inside(machine: &Value) -> Table {
     ];
     let sizes = sizes
         .into_iter()
-        .map(|(what, at)| (what.to_owned(), mib(machine, at)));
+        .map(|(label, at)| (label.to_owned(), mib(machine, at)));
     let parts = items(machine, "/disk/parts")
         .iter()
         .map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
     rows.extend(
         sizes
             .chain(parts)
-            .filter_map(|(what, size)| Some(vec![what, size?, String::new()])),
+            .filter_map(|(label, size)| Some(vec![label, size?, String::new()])),
     );
+
     let config = machine
         .pointer("/config")
         .and_then(Value::as_array)
@@ -367,13 +391,18 @@ fn inside(machine: &Value) -> Table {
             text(entry, "/source"),
         ]);
     }
+
     let last = machine
         .pointer("/log")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
     for line in last {
-        rows.push(vec!["Last lines".to_owned(), line_of(line), String::new()]);
+        rows.push(vec![
+            "Last lines".to_owned(),
+            format_line(line),
+            String::new(),
+        ]);
     }
     Table {
         id: "",
@@ -383,8 +412,8 @@ fn inside(machine: &Value) -> Table {
     }
 }
 
-/// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of
-/// both.
+/// Each chart has a title, its field in `figures`, its field in the last minutes of a machine that
+/// is gone, and the divisor that converts both to the unit in the title.
 const CHARTS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
@@ -400,24 +429,28 @@ const CHARTS: [(&str, &str, &str, f64); 5] = [
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
-    for (what, field, last_field, unit) in CHARTS {
-        let there = list(documents, "figures", "/machines")
+    for (label, field, last_field, unit) in CHARTS {
+        let responding = list(documents, "figures", "/machines")
             .iter()
             .map(|machine| (machine, "/points", field));
         let gone = list(documents, "machines", "/machines")
             .iter()
             .map(|machine| (machine, "/figures", last_field));
-        for (machine, points, field) in there.chain(gone) {
-            let points: Vec<Point> = items(machine, points)
+
+        for (machine, points, field) in responding.chain(gone) {
+            let points: Vec<ChartPoint> = items(machine, points)
                 .iter()
-                .filter_map(|point| Point::of(point, field))
+                .filter_map(|point| ChartPoint::of(point, field))
                 .collect();
+
             let top = points.iter().map(|point| point.value).fold(0.0, f64::max);
-            if let (Some(first), Some(last), true) = (points.first(), points.last(), top > 0.0) {
+            if top > 0.0
+                && let (Some(first), Some(last)) = (points.first(), points.last())
+            {
                 charts.push(Chart {
-                    title: format!("{}: {what}", text(machine, "/name")),
+                    title: format!("{}: {label}", text(machine, "/name")),
                     span: (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
-                    path: path(&points, top),
+                    path: svg_path(&points, top),
                     top: format!("{:.1}", top / unit),
                 });
             }
@@ -427,13 +460,13 @@ fn charts(documents: &Documents) -> Vec<Chart> {
 }
 
 /// A value for the `span_ms` that end at `at_ms`.
-struct Point {
+struct ChartPoint {
     at_ms: u64,
     span_ms: u64,
     value: f64,
 }
 
-impl Point {
+impl ChartPoint {
     fn of(point: &Value, at: &str) -> Option<Self> {
         // Black box samples are ten seconds apart and carry no span.
         let span_ms = number(point, "/seconds")
@@ -449,27 +482,29 @@ impl Point {
 }
 
 /// An SVG path, with gaps where a machine reported nothing.
-fn path(points: &[Point], top: f64) -> String {
+fn svg_path(points: &[ChartPoint], top: f64) -> String {
     let first_ms = points.first().map_or(0, |point| point.at_ms);
     let last_ms = points.last().map_or(0, |point| point.at_ms);
     let width_ms = last_ms.saturating_sub(first_ms).max(1) as f64;
+
     let mut path = String::new();
-    let mut before_ms = None;
+    let mut previous_ms = None;
     for point in points {
-        let goes_on = before_ms
-            .is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
-        let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
-        let command = if goes_on { 'L' } else { 'M' };
-        let y = HEIGHT * (1.0 - point.value / top);
+        let is_connected = previous_ms.is_some_and(|previous_ms| {
+            point.at_ms.saturating_sub(previous_ms) <= 2 * point.span_ms
+        });
+        let x = CHART_WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
+        let command = if is_connected { 'L' } else { 'M' };
+        let y = CHART_HEIGHT * (1.0 - point.value / top);
         // Writing to a String cannot fail. `h0` makes an isolated point visible.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
-        before_ms = Some(point.at_ms);
+        previous_ms = Some(point.at_ms);
     }
     path
 }
 
-fn crashes(documents: &Documents) -> Vec<Crash> {
-    let crash = |report: &Value| Crash {
+fn crashes(documents: &Documents) -> Vec<CrashSection> {
+    let crash = |report: &Value| CrashSection {
         title: format!(
             "{} on {}: {}",
             text(report, "/at"),
@@ -489,7 +524,8 @@ fn crashes(documents: &Documents) -> Vec<Crash> {
         .collect()
 }
 
-fn line_of(line: &Value) -> String {
+/// Formats a log record as one line of text.
+fn format_line(line: &Value) -> String {
     let fields = line
         .get("fields")
         .and_then(Value::as_object)
@@ -506,17 +542,17 @@ fn line_of(line: &Value) -> String {
     )
 }
 
-fn lines(documents: &Documents) -> Vec<Line> {
+fn lines(documents: &Documents) -> Vec<LogLine> {
     list(documents, "log", "/lines")
         .iter()
-        .map(|line| Line {
+        .map(|line| LogLine {
             level: text(line, "/level"),
-            text: line_of(line),
+            text: format_line(line),
         })
         .collect()
 }
 
-/// The log of each machine, for tools.
+/// The log of each machine as plain text, by the name of the machine.
 pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
     let mut logs: BTreeMap<String, String> = BTreeMap::new();
     for line in list(documents, "log", "/lines") {
@@ -524,7 +560,7 @@ pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
         let log = logs
             .entry(text(line, "/name").replace(['/', '\\'], "-"))
             .or_default();
-        log.push_str(&line_of(line));
+        log.push_str(&format_line(line));
         log.push('\n');
     }
     logs

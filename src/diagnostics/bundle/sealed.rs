@@ -11,6 +11,7 @@ pub(crate) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, String> {
     sealed.map_err(|error| format!("the bundle could not be encrypted: {error}"))
 }
 
+/// Decrypts a bundle. `key_file` is the content of a file with a private age key.
 pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
     let mut plain = Vec::new();
     age_key::decrypt(key_file, sealed)?

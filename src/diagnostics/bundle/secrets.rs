@@ -1,6 +1,6 @@
-//! Scans a bundle for secrets before it may leave. It looks for every secret that this machine
-//! knows, as plain text, hex, base64 or part of a URL. Text that is shaped like a token is masked
-//! instead: anybody can make some up, and that must not stop a bundle.
+//! Scans a bundle for secrets before it may leave the site. It searches for every secret that this
+//! machine knows, as plain text, hex, base64 or part of a URL. Text that is shaped like a token is
+//! masked instead, because anybody can make up such text, and that must not stop a bundle.
 
 use std::fs;
 use std::path::Path;
@@ -17,8 +17,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
-/// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of
-/// a PEM file.
+/// The length of each piece of a secret to search for. It is too long for a chance match, and
+/// shorter than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
 /// The fewest characters after the prefix that make a token.
 const TOKEN_LETTERS_MIN: usize = 40;
@@ -31,14 +31,14 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 
 /// All known secrets, in every encoding.
 pub struct Secrets {
-    forms: Option<AhoCorasick>,
+    patterns: Option<AhoCorasick>,
     /// The name of the secret for each pattern in `forms`.
-    of: Vec<String>,
+    names: Vec<String>,
 }
 
 impl Secrets {
-    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration.
-    /// Blocks.
+    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. It
+    /// reads files, so it blocks.
     pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
         let password = settings
@@ -48,11 +48,13 @@ impl Secrets {
         let password = password
             .as_deref()
             .map(|it| ("the password for the mail relay", it));
+
         let token = settings
             .hub
             .client
             .as_ref()
             .map(|it| ("the token for the hub", it.token.reveal().as_str()));
+
         Self::of(
             data,
             state,
@@ -60,8 +62,8 @@ impl Secrets {
         )
     }
 
-    /// The secrets of a data directory and of the control state, and `further` ones with their
-    /// names.
+    /// Collects the secrets of a data directory and of the control state. `further` adds others,
+    /// each as its name and its value.
     pub fn of(data: &Path, state: &State, further: &[(&'static str, &str)]) -> Self {
         let files = fs::read_dir(data.join("identity"))
             .into_iter()
@@ -69,40 +71,42 @@ impl Secrets {
             .filter_map(Result::ok);
         let keys = files
             .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|ending| ending == "key"));
+            .filter(|path| path.extension().is_some_and(|extension| extension == "key"));
         let keys = keys.filter_map(|path| {
             Some((
                 format!("the key {}", path.file_name()?.to_string_lossy()),
-                private(&fs::read(&path).ok()?)?,
+                private_key_bytes(&fs::read(&path).ok()?)?,
             ))
         });
-        let birth = state.birth.as_ref().map(|birth| {
+        let cluster_secret = state.birth.as_ref().map(|identity| {
             (
                 "the secret of the cluster".to_owned(),
-                birth.context_secret.to_vec(),
+                identity.context_secret.to_vec(),
             )
         });
-        let of_sinks = state
+
+        let sink_keys = state
             .sections
             .sinks
             .by_name
             .values()
             .filter_map(|it| sink::signing_key(it.secret.as_ref()?));
-        let of_sinks = of_sinks.map(|key| ("the secret of a sink".to_owned(), key));
+        let sink_keys = sink_keys.map(|key| ("the secret of a sink".to_owned(), key));
+
         // The word before the credential, such as `Bearer`, is no secret.
-        let of_sources = state
+        let source_secrets = state
             .sections
             .sources
             .values()
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
-        let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
-        let of_servers = state
+        let source_secrets = source_secrets.map(|secret| ("the secret of a source", secret));
+        let server_secrets = state
             .sections
             .app
             .servers
             .values()
             .filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
-        let of_site = state.site_link().and_then(|link| {
+        let site_secret = state.site_link().and_then(|link| {
             Some((
                 "the secret of the second site",
                 link.dial()?.secret.reveal(),
@@ -113,69 +117,74 @@ impl Secrets {
             .sink_authorizations
             .values()
             .filter_map(|it| it.reveal().split_whitespace().last());
+
         let setting = |key: &str| state.sections.settings.get(key).map(|it| it.reveal());
-        let of_proxy =
+        let proxy_password =
             setting("call_proxy").and_then(|url| url.rsplit_once('@')?.0.splitn(3, ':').nth(2));
+        let app_secrets = state.sections.app_secrets.values().map(|secret| {
+            (
+                "a secret of the app, or a name that equals one",
+                secret.reveal(),
+            )
+        });
+
         Self::new(
-            keys.chain(birth).chain(of_sinks),
+            keys.chain(cluster_secret).chain(sink_keys),
             further
                 .iter()
                 .copied()
                 .chain(setting(MAIL_PASSWORD).map(|it| ("the password for the mail relay", it)))
-                .chain(of_proxy.map(|it| ("the password for the proxy", it)))
+                .chain(proxy_password.map(|it| ("the password for the proxy", it)))
                 .chain(authorizations.map(|it| ("the authorization of a sink", it)))
                 .chain(setting(OIDC_SECRET).map(|it| ("the secret for single sign-on", it)))
                 .chain(setting(S3_SECRET).map(|it| ("the secret key for S3", it)))
-                .chain(of_sources)
-                .chain(state.sections.app_secrets.values().map(|it| {
-                    (
-                        "a secret of the app, or a name that equals one",
-                        it.reveal(),
-                    )
-                }))
-                .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
-                .chain(of_site),
+                .chain(source_secrets)
+                .chain(app_secrets)
+                .chain(server_secrets.map(|secret| ("the secret of a server of the app", secret)))
+                .chain(site_secret),
         )
     }
 
+    /// Builds the patterns. `secrets` are binary keys, of which any piece matches.
     fn new<'p>(
         secrets: impl Iterator<Item = (String, Vec<u8>)>,
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
     ) -> Self {
-        let mut forms = Vec::new();
-        let mut of = Vec::new();
+        let mut patterns = Vec::new();
+        let mut names = Vec::new();
         for (name, secret) in secrets {
             for piece in secret.as_chunks::<PIECE_BYTES>().0 {
-                for form in forms_of(piece) {
-                    forms.push(form);
-                    of.push(name.clone());
+                for form in encodings_of(piece) {
+                    patterns.push(form);
+                    names.push(name.clone());
                 }
             }
         }
+
         // Match only long passwords, and only whole: a password may consist of words that every
         // bundle contains.
         for (name, password) in passwords
             .into_iter()
             .filter(|(_, password)| password.len() >= PIECE_BYTES)
         {
-            forms.extend(forms_of(password.as_bytes()));
-            forms.push(
+            patterns.extend(encodings_of(password.as_bytes()));
+            patterns.push(
                 utf8_percent_encode(password, URL_ESCAPED)
                     .to_string()
                     .into_bytes(),
             );
-            of.resize(forms.len(), name.to_owned());
+            names.resize(patterns.len(), name.to_owned());
         }
         Self {
-            forms: AhoCorasick::new(forms).ok(),
-            of,
+            patterns: AhoCorasick::new(patterns).ok(),
+            names,
         }
     }
 
     /// The name of the first secret that `bytes` contain.
     pub fn find(&self, bytes: &[u8]) -> Option<String> {
-        let found = self.forms.as_ref()?.find(bytes)?;
-        self.of.get(found.pattern().as_usize()).cloned()
+        let found = self.patterns.as_ref()?.find(bytes)?;
+        self.names.get(found.pattern().as_usize()).cloned()
     }
 }
 
@@ -187,42 +196,49 @@ pub fn mask_tokens(text: &str) -> String {
     )
 }
 
+/// Masks each token that begins with `prefix`.
 fn mask(text: &str, prefix: &str) -> String {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((before, behind)) = rest.split_once(prefix) {
+    while let Some((before, after_prefix)) = rest.split_once(prefix) {
         shown.push_str(before);
-        let (letters, after) =
-            behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));
-        // `perf_…` may be a long name, but `Bearer%20rf_…` is a token: names have no capitals.
+        let (letters, after_token) = after_prefix.split_at(
+            after_prefix
+                .find(|c| !is_letter(c))
+                .unwrap_or(after_prefix.len()),
+        );
+
+        // `perf_…` may be a long name, but `Bearer%20rf_…` is a token, because names have no
+        // capitals.
         let is_name = shown.ends_with(is_letter) && !letters.contains(char::is_uppercase);
         let is_token = letters.len() >= TOKEN_LETTERS_MIN && !is_name;
         shown.push_str(if is_token { "[masked token]" } else { prefix });
-        rest = if is_token { after } else { behind };
+        rest = if is_token { after_token } else { after_prefix };
     }
     shown + rest
 }
 
 /// The secret number of a private key, without the parts that every key file or the certificate
 /// also has.
-fn private(pem: &[u8]) -> Option<Vec<u8>> {
+fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text
         .lines()
         .filter(|line| !line.starts_with("-----"))
         .collect();
     let der = codec::from_base64(&body)?;
-    // An octet string of 32 bytes: the key of P-256 and of Ed25519 (RFC 5915, RFC 8410).
+
+    // P-256 and Ed25519 both store the key as an octet string of 32 bytes (RFC 5915, RFC 8410).
     let at = der.windows(2).position(|pair| pair == [0x04, 0x20])?;
     der.get(at + 2..at + 34).map(<[u8]>::to_vec)
 }
 
 /// A piece as raw bytes, as hex, as base64 at each alignment, and URL-encoded.
-fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
+fn encodings_of(piece: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
     let escaped: String = piece.iter().map(|byte| format!("%{byte:02X}")).collect();
-    let mut forms = vec![
+    let mut encodings = vec![
         piece.to_vec(),
         hex.to_uppercase().into_bytes(),
         hex.into_bytes(),
@@ -234,18 +250,18 @@ fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
         let whole = piece.get(skipped..).unwrap_or_default();
         let whole = whole.get(..whole.len() / 3 * 3).unwrap_or_default();
         let text = codec::base64(whole);
-        forms.extend([
+        encodings.extend([
             codec::base64url(whole).into_bytes(),
             text.replace('+', "%2B").replace('/', "%2F").into_bytes(),
             text.into_bytes(),
         ]);
     }
-    forms
+    encodings
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Secrets, mask_tokens, private};
+    use super::{Secrets, mask_tokens, private_key_bytes};
     use ringfort_base::codec;
     use ringfort_proto::control::State;
     use ringfort_proto::control::secret::Secret;
@@ -323,6 +339,6 @@ mod tests {
         let known = ringfort_store::identity::create(dir.path(), "n").unwrap();
         ringfort_store::identity::confirm(dir.path(), &known).unwrap();
         let key = std::fs::read(dir.path().join("node.key")).unwrap();
-        assert_eq!(private(&key).map(|number| number.len()), Some(32));
+        assert_eq!(private_key_bytes(&key).map(|number| number.len()), Some(32));
     }
 }

@@ -16,41 +16,42 @@ use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 /// An error without an alarm is a current problem if it has occurred this often, and this recently.
 const ERROR_COUNT_MIN: u64 = 3;
 const ERROR_AGE_S_MAX: u64 = 120;
-/// Errors come most frequent first, and some quote a time or an address that differs in each.
+/// The most errors that one finding shows. The most frequent come first, and the list can be long,
+/// because some errors quote a time or an address that differs in each.
 const ERRORS_SHOWN_MAX: usize = 5;
 /// The last errors of a server and of its caller are at most this far apart, if one caused the
 /// other.
-const ENDED_TOGETHER_S: u64 = 10;
+const ERROR_GAP_S_MAX: u64 = 10;
 /// The onset of an older cause is known only to five minutes.
 const ONSET_SLACK_MS: u64 = 5 * 60_000;
-/// An app notices a silent device within this time.
+/// An app raises its alarm about a silent device within this time.
 const SILENCE_MS_MAX: u64 = 30 * 60_000;
 
-/// A lasting change, as the bundle has it.
-struct Cause {
+/// A lasting change in the outcomes, as read from the bundle.
+struct LastingChange {
     finding: Finding,
     series: Series,
     change: String,
     impact: Impact,
     is_fault: bool,
     affected: Vec<Resource>,
-    /// For missing keys: the sources that fill their bucket.
+    /// The sources that fill the bucket, if the change is about missing keys.
     sources: Vec<Resource>,
 }
 
 /// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that
 /// may be intended.
 pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
-    let mut leading: Vec<Finding> = Vec::new();
+    let mut root_causes: Vec<Finding> = Vec::new();
     let mut trends = Vec::new();
     for change in list(documents, "outcomes", "/changes") {
-        let mut cause = Cause::read(documents, change);
+        let mut cause = LastingChange::read(documents, change);
         if let Some(at) = now.iter().position(|alarm| cause.is_explained_by(alarm)) {
-            leading.push(now.remove(at));
+            root_causes.push(now.remove(at));
         }
 
         for alarm in Vec::from_iter(now.extract_if(.., |alarm| cause.explains(alarm))) {
-            cause.finding.follow.extend(as_effects(alarm));
+            cause.finding.consequences.extend(consequence_lines(alarm));
             cause.is_fault = true;
         }
 
@@ -59,22 +60,23 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
         cause.is_fault |= !app_alarms.is_empty();
         cause
             .finding
-            .beside
+            .concurrent_changes
             .splice(..0, app_alarms.into_iter().map(|alarm| alarm.cause));
 
-        match leading
+        match root_causes
             .iter_mut()
             .find(|alarm| cause.is_explained_by(alarm))
         {
             Some(alarm) => cause.attach_to(alarm),
-            None if cause.is_fault => leading.push(cause.finding),
+            None if cause.is_fault => root_causes.push(cause.finding),
             None => trends.push(cause.finding),
         }
     }
 
-    leading.extend(ended_server_failures(documents, now));
+    root_causes.extend(ended_server_failures(documents, now));
 
-    now.splice(..0, leading);
+    // Critical findings come first, then the causes found here, then the rest.
+    now.splice(..0, root_causes);
     let critical = Vec::from_iter(now.extract_if(.., |it| it.is_critical));
     now.splice(..0, critical);
 
@@ -82,9 +84,9 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
     trends
 }
 
-/// Alarms outlast their cause, and a bundle is usually made afterwards. Finds each server whose
-/// errors have ended together with those of an export that calls it, and moves that export's alarms
-/// below it.
+/// Finds each server whose errors have ended together with those of an export that calls it, and
+/// makes that export's alarms its consequences. This is needed because alarms outlast their cause,
+/// and a bundle is usually made after the cause has ended.
 fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
     let errors = list(documents, "outcomes", "/errors")
         .iter()
@@ -92,7 +94,7 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
     let errors = Vec::from_iter(errors.filter(|it| it.count >= ERROR_COUNT_MIN));
 
     let mut found = Vec::new();
-    for error in errors.iter().filter(|it| it.age_s > ENDED_TOGETHER_S) {
+    for error in errors.iter().filter(|it| it.age_s > ERROR_GAP_S_MAX) {
         let [
             server @ Resource {
                 kind: ResourceKind::Server,
@@ -103,16 +105,23 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
         else {
             continue;
         };
-        let effects = errors.iter().filter(|it| {
-            it.resources
+
+        let effects = errors.iter().filter(|effect| {
+            effect
+                .resources
                 .first()
                 .is_some_and(|export| callers.contains(export))
         });
-        let effects =
-            Vec::from_iter(effects.filter(|it| it.age_s.abs_diff(error.age_s) <= ENDED_TOGETHER_S));
+        let effects = Vec::from_iter(
+            effects.filter(|effect| effect.age_s.abs_diff(error.age_s) <= ERROR_GAP_S_MAX),
+        );
+
         let is_effect = |alarm: &mut Finding| {
-            let is_affected = |it: &Resource| {
-                *it != Resource::APP && effects.iter().any(|error| error.resources.contains(it))
+            let is_affected = |resource: &Resource| {
+                *resource != Resource::APP
+                    && effects
+                        .iter()
+                        .any(|error| error.resources.contains(resource))
             };
             matches!(
                 alarm.code,
@@ -139,7 +148,7 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
             to_do:
                 "The app's errors ended with those of that server. Ask its operator what happened."
                     .to_owned(),
-            follow: alarms.into_iter().flat_map(as_effects).collect(),
+            consequences: alarms.into_iter().flat_map(consequence_lines).collect(),
             ..Finding::default()
         });
     }
@@ -147,15 +156,15 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
 }
 
 /// The lines that an alarm adds below its cause.
-fn as_effects(alarm: Finding) -> impl Iterator<Item = String> {
+fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     // Dead and parked work needs an action even after its cause is fixed.
-    let outlasts = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
-    let line = if outlasts {
+    let outlasts_cause = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
+    let line = if outlasts_cause {
         format!("{} {}", alarm.cause, alarm.to_do)
     } else {
         alarm.cause
     };
-    [line].into_iter().chain(alarm.follow)
+    [line].into_iter().chain(alarm.consequences)
 }
 
 /// Adds each recent error of the app to the alarm about its export, queue, task or sink.
@@ -168,23 +177,27 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
 
         let resources = known_resources(error, "/resources");
         // Every finding about the app names it, so match the app only for an error of its process.
-        let is_shared = |it: &Resource| {
-            resources.first() == Some(it) || (*it != Resource::APP && resources.contains(it))
+        let is_shared = |resource: &Resource| {
+            resources.first() == Some(resource)
+                || (*resource != Resource::APP && resources.contains(resource))
         };
-        let is_about_it = |finding: &&mut Finding| {
+        let is_about_error = |finding: &&mut Finding| {
             finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_shared)
         };
 
-        // Any busy server drops a connection now and then.
-        let is_of_app = resources
+        // An error of a server gets no finding of its own, because any busy server sometimes drops
+        // a connection.
+        let concerns_app = resources
             .first()
             .is_some_and(|it| it.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
-        if let Some(finding) = now.iter_mut().find(is_about_it) {
+        if let Some(finding) = now.iter_mut().find(is_about_error) {
             // A lasting change already has the errors since its onset.
             let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
-            finding.errors.extend(has_room.then_some(reason));
-        } else if is_of_app
+            if has_room {
+                finding.errors.push(reason);
+            }
+        } else if concerns_app
             && count >= ERROR_COUNT_MIN
             && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
         {
@@ -202,7 +215,7 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
     }
 }
 
-impl Cause {
+impl LastingChange {
     fn read(documents: &Documents, value: &Value) -> Self {
         let texts = |at| {
             items(value, at)
@@ -212,10 +225,10 @@ impl Cause {
         };
         let change = text(value, "/change");
 
-        // Older bundles have no impact. One that only a newer release knows must not pass for
-        // harmless.
-        let impact = value.get("impact").map_or(Impact::Changed, |it| {
-            parse_at(it, "").unwrap_or(Impact::WorkFails)
+        // Older bundles have no impact. An impact that only a newer release knows counts as a
+        // failure, so that it does not appear harmless.
+        let impact = value.get("impact").map_or(Impact::Changed, |impact| {
+            parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change != "floods";
@@ -227,6 +240,7 @@ impl Cause {
                 .into_iter()
                 .map(|it| format!("Meanwhile: {it}")),
         );
+
         let finding = Finding {
             cause: format!("{} {}", text(value, "/text"), text(value, "/trigger"))
                 .trim_end()
@@ -241,16 +255,16 @@ impl Cause {
                 .chain(sink_error(documents, value))
                 .collect(),
             evidence,
-            unknown: documents
-                .get("outcomes")
-                .filter(|_| needs_caveat)
-                .map(|it| text(it, "/caveat"))
-                .unwrap_or_default(),
+            unknown: match documents.get("outcomes") {
+                Some(outcomes) if needs_caveat => text(outcomes, "/caveat"),
+                Some(_) | None => String::new(),
+            },
             to_do: text(value, "/to_do"),
-            follow: texts("/effects"),
-            beside: texts("/beside"),
+            consequences: texts("/effects"),
+            concurrent_changes: texts("/beside"),
             shortly_before: texts("/shortly_before"),
         };
+
         let affected = known_resources(value, "/affected");
         let series: Series = parse_at(value, "").unwrap_or_default();
         let sources = sources_of_missing_keys(documents, &series);
@@ -265,11 +279,16 @@ impl Cause {
         }
     }
 
-    /// Whether the alarm lies deeper than this cause's lead, or says the same more exactly.
+    /// Whether the alarm is a deeper cause of this change, or reports the same problem more
+    /// exactly.
     fn is_explained_by(&self, alarm: &Finding) -> bool {
-        let Some(code) = alarm.code.filter(|_| self.series.kind != SERVER) else {
+        let Some(code) = alarm.code else {
             return false;
         };
+        if self.series.kind == SERVER {
+            return false;
+        }
+
         let result = self.series.result.as_str();
         let names_component = self
             .series
@@ -283,13 +302,14 @@ impl Cause {
                 .resources
                 .last()
                 .is_some_and(|it| alarm.resources.contains(it));
-            let is_its_kind =
+            let is_same_kind =
                 (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
-            return is_its_kind
+            return is_same_kind
                 && self.series.is_refusal()
                 && self.series.is_request()
                 && names_caller;
         }
+
         if matches!(code, Code::AppFailing | Code::AppBehind) {
             return result == "app_unavailable" && alarm.resources == [Resource::APP];
         }
@@ -327,6 +347,7 @@ impl Cause {
         }
     }
 
+    /// Whether the alarm is a consequence of this change.
     fn explains(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else { return false };
         let of_kind = |kind| alarm.resources.iter().filter(move |it| it.kind == kind);
@@ -334,7 +355,7 @@ impl Cause {
             of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it))
         };
 
-        // These can stay raised for long, and a mere slowdown causes none of them.
+        // These alarms can stay raised for a long time, and a mere slowdown causes none of them.
         let needs_failure = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
@@ -342,16 +363,17 @@ impl Cause {
         if needs_failure && (self.impact == Impact::WorkSlow || self.is_much_older(alarm)) {
             return false;
         }
+
         if code == Code::RequestsRefused {
-            let is_of_app = alarm
+            let concerns_app = alarm
                 .resources
                 .iter()
                 .all(|it| it.kind != ResourceKind::Bucket);
-            let is_deeper = [EXPORT, SERVER].contains(&self.series.kind.as_str())
-                || !self.finding.follow.is_empty();
-            return is_deeper
+            let is_underlying_cause = [EXPORT, SERVER].contains(&self.series.kind.as_str())
+                || !self.finding.consequences.is_empty();
+            return is_underlying_cause
                 && (covers(ResourceKind::Bucket)
-                    || (is_of_app
+                    || (concerns_app
                         && self.impact == Impact::RequestsFail
                         && self.affected.contains(&Resource::APP)));
         }
@@ -365,22 +387,24 @@ impl Cause {
             (Code::SinkBehind, ResourceKind::Sink),
             (Code::SinkParked, ResourceKind::Sink),
         ];
-        (self.is_fault || !self.finding.follow.is_empty())
+        (self.is_fault || !self.finding.consequences.is_empty())
             && kinds
                 .into_iter()
                 .any(|(it, kind)| it == code && covers(kind))
     }
 
     /// Whether the calls of devices began to fail shortly before their objects raised this alarm.
-    /// The app's own advice cannot know that.
+    /// The app cannot know that, so its own advice does not mention it.
     fn may_silence_objects(&self, alarm: &Finding) -> bool {
-        // One stray device must not take the lead from an alarm about others.
-        let is_shut_out = ["unauthorized", "device_blocked"].contains(&self.series.result.as_str())
+        // The refusal of a single device must not replace an alarm about other devices as the
+        // reported cause.
+        let is_fleet_refused = ["unauthorized", "device_blocked"]
+            .contains(&self.series.result.as_str())
             && (self.impact == Impact::RequestsFail || !self.finding.linked.is_empty())
             && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
         let fails_app_calls =
             self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
-        let is_of_objects = alarm.code == Some(Code::AppAlarm)
+        let concerns_objects = alarm.code == Some(Code::AppAlarm)
             && alarm
                 .resources
                 .iter()
@@ -390,18 +414,21 @@ impl Cause {
         let is_soon_after = times.is_some_and(|(raised_ms, began_ms)| {
             (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms)
         });
-        (is_shut_out || fails_app_calls) && is_of_objects && is_soon_after
+        (is_fleet_refused || fails_app_calls) && concerns_objects && is_soon_after
     }
 
+    /// Whether the alarm was raised clearly before this change began.
     fn is_much_older(&self, alarm: &Finding) -> bool {
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
         times.is_some_and(|(raised_ms, began_ms)| raised_ms + ONSET_SLACK_MS < began_ms)
     }
 
+    /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // A failure knows when calls last succeeded, which an alarm does not.
+        // Prefer the changes that are linked to a failure. Unlike an alarm, it records when calls
+        // last succeeded.
         if self.change == FAILS && alarm.code.is_some_and(Code::is_of_use) {
-            if alarm.beside.is_empty() {
+            if alarm.concurrent_changes.is_empty() {
                 alarm.linked.clear();
             }
             let new = Vec::from_iter(
@@ -413,15 +440,17 @@ impl Cause {
             alarm.linked.extend(new);
         }
 
-        alarm
-            .beside
-            .extend([self.finding.cause].into_iter().chain(self.finding.beside));
-        alarm.follow.extend(self.finding.follow);
+        alarm.concurrent_changes.extend(
+            [self.finding.cause]
+                .into_iter()
+                .chain(self.finding.concurrent_changes),
+        );
+        alarm.consequences.extend(self.finding.consequences);
         alarm.errors.extend(self.finding.errors);
     }
 }
 
-/// Skips the kinds of resources that only a newer release knows.
+/// Parses the resources at `pointer`, and skips the kinds that only a newer release knows.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
     items(value, pointer)
         .iter()
@@ -430,41 +459,41 @@ fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
 }
 
 fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
-    let fills_bucket = |it: &&Value| {
-        series.is_miss() && series.kind == "bucket" && text(it, "/bucket") == series.object
+    let fills_bucket = |source: &&Value| {
+        series.is_miss() && series.kind == "bucket" && text(source, "/bucket") == series.object
     };
     let sources = list(documents, "sources", "/sources")
         .iter()
         .filter(fills_bucket);
     sources
-        .map(|it| ResourceKind::Source.named(&text(it, "/name")))
+        .map(|source| ResourceKind::Source.named(&text(source, "/name")))
         .collect()
 }
 
+/// Notes that no secret is set for a server which refuses calls with 401 or 403.
 fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
     let is_refused = text(change, "/kind") == SERVER
         && ["401", "403"].contains(&text(change, "/detail").as_str());
-    let lacks_secret =
-        |it: &Value| it.get("name") == change.get("object") && text(it, "/has_secret") == "false";
-    (is_refused
-        && list(documents, "app", "/app/servers")
-            .iter()
-            .any(lacks_secret))
-    .then(|| "No secret is set for this server.".to_owned())
+    let lacks_secret = |server: &Value| {
+        server.get("name") == change.get("object") && text(server, "/has_secret") == "false"
+    };
+    let servers = list(documents, "app", "/app/servers");
+
+    if is_refused && servers.iter().any(lacks_secret) {
+        Some("No secret is set for this server.".to_owned())
+    } else {
+        None
+    }
 }
 
 /// Why the last request of the change's sink has failed.
 fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
-    let is_its_sink =
+    let is_same_sink =
         |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
-    Some(
-        list(documents, "sinks", "/sinks")
-            .iter()
-            .find(is_its_sink)?
-            .get("failure")?
-            .as_str()?
-            .to_owned(),
-    )
+    let sink = list(documents, "sinks", "/sinks")
+        .iter()
+        .find(is_same_sink)?;
+    Some(sink.get("failure")?.as_str()?.to_owned())
 }
 
 /// Describes the key that gets most of the sampled requests to the change's bucket, if there is
@@ -486,11 +515,13 @@ fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
 
     let first = keys.clone().next()?;
     let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
-    is_hot.then(|| {
-        format!(
-            "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
-            requests(first),
-            text(first, "/hash")
-        )
-    })
+    if !is_hot {
+        return None;
+    }
+
+    Some(format!(
+        "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
+        requests(first),
+        text(first, "/hash")
+    ))
 }

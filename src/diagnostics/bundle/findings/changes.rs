@@ -41,6 +41,7 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else {
         return;
     };
+
     let facts = alarm_facts(alarm);
     let remedy = Remedy::of(code, None, &facts);
     finding.to_do = format!(
@@ -52,12 +53,12 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
-    let starts = facts.onsets_ms.iter().copied();
-    let began_ms = starts
+    let onsets_ms = facts.onsets_ms.iter().copied();
+    let began_ms = onsets_ms
         .clone()
         .min()
         .unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))
-        ..=starts.fold(since_ms, u64::max) + 1000;
+        ..=onsets_ms.fold(since_ms, u64::max) + 1000;
     let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() {
         Onset::Exact
     } else {
@@ -65,8 +66,8 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     };
     let mut changes = timeline_changes(documents);
 
-    // Only the alarm about a rollback is the whole cluster's. It names both versions, and the
-    // rollback is not its cause.
+    // Of the `app_failing` alarms, only the one about a rollback is about the whole cluster. It
+    // already names both versions, and the rollback is not its cause, so link no change to it.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -74,12 +75,14 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     {
         changes.clear();
     }
+
+    // A change is not the cause if requests like the refused ones succeeded well after it.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
         let worked_ms = success_ms.min(*began_ms.start());
-        changes.retain(|it| {
-            time::parse_rfc3339(&it.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms)
+        changes.retain(|change| {
+            time::parse_rfc3339(&change.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms)
         });
     }
 
@@ -107,8 +110,8 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     }
 }
 
-/// When a request like the refused ones has last succeeded: of the same caller, and in the same
-/// bucket if they name one.
+/// When a request like the refused ones last succeeded. It must come from the same caller, and be
+/// for the same bucket if `refused` names one.
 fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
     let names_bucket = refused.iter().any(|it| it.kind == ResourceKind::Bucket);
     let is_alike = |series: &Series| {
@@ -125,7 +128,8 @@ fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
         .max()
 }
 
-/// Tells a rejection by the receiver from an operator's decision, which the alarm cannot.
+/// Reports that the receiver of a parked sink has rejected changes. The alarm does not distinguish
+/// that from an operator's decision.
 fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text(series, "/object"));
@@ -142,13 +146,13 @@ fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<Stri
     ))
 }
 
-/// The app raises its own alarms, so one that comes right after a new version may be that version's
-/// fault.
+/// Links an alarm of the app to a deployment just before it. The app raises these alarms itself, so
+/// the new version may be at fault.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
-    // Before the first version, none has worked.
+    // A first version is not suspected, because no earlier one has worked.
     if list(documents, "app", "/app/versions").len() < 2 {
         return;
     }
@@ -201,16 +205,16 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
 /// misses changes, although nothing fails.
 pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
     let sinks = list(documents, "sinks", "/sinks");
-    let is_carried = |bucket: &str| {
+    let has_sink = |bucket: &str| {
         sinks
             .iter()
             .flat_map(|sink| items(sink, "/bucket"))
             .any(|it| it == bucket)
     };
     let is_written = |bucket: &str| {
-        list(documents, "outcomes", "/series").iter().any(|it| {
-            ["/activity", "/object", "/result"].map(|at| text(it, at)) == [WRITES, bucket, OK]
-                && parse_at(it, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
+        list(documents, "outcomes", "/series").iter().any(|series| {
+            ["/activity", "/object", "/result"].map(|at| text(series, at)) == [WRITES, bucket, OK]
+                && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
         })
     };
 
@@ -234,31 +238,32 @@ pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
             continue;
         }
 
-        let dropped = buckets
-            .iter()
-            .filter(|it| !is_carried(&it.name) && is_written(&it.name));
-        found.extend(dropped.filter(|it| seen.insert(it.name.clone())).map(|bucket| Finding {
-            cause: format!("Changes of {bucket} no longer reach {sink}, although the bucket is still written."),
-            since: change.at.clone(),
-            evidence: vec![change.text.clone()],
-            to_do: "If that was not intended, add the bucket to the sink again.".to_owned(),
-            ..Finding::default()
-        }));
+        for bucket in buckets {
+            let is_dropped = !has_sink(&bucket.name) && is_written(&bucket.name);
+            if !is_dropped || !seen.insert(bucket.name.clone()) {
+                continue;
+            }
+
+            found.push(Finding {
+                cause: format!(
+                    "Changes of {bucket} no longer reach {sink}, although the bucket is still written."
+                ),
+                since: change.at.clone(),
+                evidence: vec![change.text.clone()],
+                to_do: "If that was not intended, add the bucket to the sink again.".to_owned(),
+                ..Finding::default()
+            });
+        }
     }
     found
 }
 
 /// Describes staged document versions, and paused tasks, sources and sinks.
 pub(super) fn pending(documents: &Documents) -> Vec<String> {
-    let staged = list(documents, "documents", "/staged").iter().take(2 * PAST_EVENTS_MAX).map(|it| {
-        let [name, version, from, at, by] = ["/name", "/version", "/from", "/at", "/by"].map(|at| text(it, at));
-        let ahead_ms =
-            time::parse_rfc3339(&from).zip(time::parse_rfc3339(&at)).map_or(0, |(from, at)| from.saturating_sub(at));
-        format!(
-            "Version {version} of document `{name}` is staged for {from}. {by} staged it at {at}, {} ahead.",
-            units::duration(ahead_ms / 1000)
-        )
-    });
+    let staged = list(documents, "documents", "/staged")
+        .iter()
+        .take(2 * PAST_EVENTS_MAX)
+        .map(describe_staged);
 
     let paused = [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")]
         .into_iter()
@@ -269,6 +274,19 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
             paused.map(move |it| format!("{kind} `{}` is paused.", text(it, "/name")))
         });
     staged.chain(paused).collect()
+}
+
+fn describe_staged(staged: &Value) -> String {
+    let [name, version, from, at, by] =
+        ["/name", "/version", "/from", "/at", "/by"].map(|pointer| text(staged, pointer));
+    let ahead_ms = time::parse_rfc3339(&from)
+        .zip(time::parse_rfc3339(&at))
+        .map_or(0, |(from_ms, at_ms)| from_ms.saturating_sub(at_ms));
+
+    format!(
+        "Version {version} of document `{name}` is staged for {from}. {by} staged it at {at}, {} ahead.",
+        units::duration(ahead_ms / 1000)
+    )
 }
 
 /// The latest changes that can remove data or access.

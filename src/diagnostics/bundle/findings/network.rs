@@ -19,28 +19,30 @@ const BUSY_PERCENT: u64 = 90;
 const PINGS_LATE_MIN: usize = 5;
 
 /// What one machine sees of another.
-struct Link {
+struct PeerLink {
     from: u64,
     from_name: String,
     to: PeerView,
 }
 
-impl Link {
+impl PeerLink {
     fn touches(&self, node: u64) -> bool {
         self.from == node || self.to.node == node
     }
 
+    /// The ids of both ends, the lower first, so that both directions give the same pair.
     fn pair(&self) -> (u64, u64) {
         (self.from.min(self.to.node), self.from.max(self.to.node))
     }
 }
 
-fn links(documents: &Documents) -> Vec<Link> {
+/// Each machine's view of each of its peers.
+fn links(documents: &Documents) -> Vec<PeerLink> {
     let all_links = list(documents, "machines", "/machines")
         .iter()
         .flat_map(|machine| {
             items(machine, "/peers").iter().filter_map(move |peer| {
-                Some(Link {
+                Some(PeerLink {
                     from: number(machine, "/node")?,
                     from_name: text(machine, "/name"),
                     to: PeerView::deserialize(peer).ok()?,
@@ -65,11 +67,11 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
 
     let node = number(alarm, "/node")?;
     let links = links(documents);
-    let inbound: Vec<&Link> = links
+    let inbound: Vec<&PeerLink> = links
         .iter()
         .filter(|link| link.to.node == node && link.to.connect.is_some())
         .collect();
-    let has_no_response = |link: &Link| {
+    let has_no_response = |link: &PeerLink| {
         matches!(
             link.to.connect,
             Some(Connect::Timeout | Connect::Unreachable)
@@ -96,7 +98,7 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
         );
     }
 
-    let describe_attempt = |link: &&Link| {
+    let describe_attempt = |link: &&PeerLink| {
         Some(format!(
             "{} tries to connect: {}",
             link.from_name,
@@ -110,7 +112,8 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
     finding.evidence.extend(
         last.and_then(|last| describe_memory(last, "/memory_bytes", "/machine_free_bytes")),
     );
-    finding.follow.push(text(alarm, "/cause"));
+
+    finding.consequences.push(text(alarm, "/cause"));
     finding.since = text(alarm, "/since");
     if finding.to_do.is_empty() {
         finding.to_do = text(alarm, "/to_do");
@@ -188,10 +191,11 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
     let mut links = links(documents);
     // Ignore links to a machine that is gone, because their ping statistics are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
-    let bad: Vec<&Link> = links
+    let bad: Vec<&PeerLink> = links
         .iter()
         .filter(|link| link.to.pings_late >= PINGS_LATE_MIN)
         .collect();
+
     let first = bad.first()?;
     let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
     let endpoints = [
@@ -203,10 +207,10 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
         .find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
 
     let members = list(documents, "members", "/members").iter();
-    let loads = members.filter_map(|it| {
+    let loads = members.filter_map(|member| {
         Some((
-            text(it, "/name"),
-            number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?,
+            text(member, "/name"),
+            number(member, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?,
         ))
     });
     let busy: Vec<String> = loads
@@ -246,12 +250,13 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
 
     finding
         .evidence
-        .extend(bad.iter().map(|Link { from_name, to, .. }| {
+        .extend(bad.iter().map(|PeerLink { from_name, to, .. }| {
             format!(
                 "{from_name} to {}: {} of the last {} pings were late.",
                 to.name, to.pings_late, to.pings
             )
         }));
+
     if !busy.is_empty() && common.is_none() {
         finding.cause += &format!(
             " The processors of {} are fully used, which delays their answers.",

@@ -6,16 +6,16 @@ use ringfort_proto::diagnostics::facts::AlarmFacts;
 
 use super::Findings;
 
-fn of_alarms(alarms: &[Value]) -> Findings {
-    let told: Vec<Value> = alarms
+fn findings_for_alarms(alarms: &[Value]) -> Findings {
+    let reported: Vec<Value> = alarms
         .iter()
         .map(|alarm| json!({ "alarm": alarm }))
         .collect();
-    Findings::of(&[("alarms", json!({ "alarms": told }))].into())
+    Findings::of(&[("alarms", json!({ "alarms": reported }))].into())
 }
 
 /// Three machines, with late pings on the links in `bad`.
-fn of_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
+fn findings_for_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from: u64| {
         let late = |to| {
             if bad.contains(&(from, to)) || bad.contains(&(to, from)) {
@@ -39,15 +39,15 @@ fn of_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
 
 #[test]
 fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
-    let found = of_alarms(&[
+    let found = findings_for_alarms(&[
         json!({ "code": "member_vanished", "node": 2, "cause": "2 vanished" }),
         json!({ "code": "member_vanished", "node": 3, "cause": "3 vanished" }),
         json!({ "code": "member_down", "node": 2, "cause": "2 down", "follows_from": "member_vanished" }),
         json!({ "code": "member_down", "node": 3, "cause": "3 down", "follows_from": "member_vanished" }),
         json!({ "code": "no_quorum", "cause": "no quorum", "follows_from": "member_down" }),
     ]);
-    assert_eq!(found.now[0].follow, ["2 down", "no quorum"]);
-    assert_eq!(found.now[1].follow, ["3 down"]);
+    assert_eq!(found.now[0].consequences, ["2 down", "no quorum"]);
+    assert_eq!(found.now[1].consequences, ["3 down"]);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() 
         };
         json!({ "code": "disk_full", "node": node, "cause": format!("Machine `n{node}`: {free} MiB"), "facts": facts })
     };
-    let found = of_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
+    let found = findings_for_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
     assert_eq!(
         (found.now.len(), found.now[0].cause.as_str()),
         (1, "n1, n2, n3: 9 MiB")
@@ -69,8 +69,8 @@ fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() 
 
 #[test]
 fn a_machine_is_blamed_only_where_all_bad_links_end_at_it() {
-    let cause = |bad: &[_], late| of_links(bad, late).now.remove(0).cause;
-    assert!(of_links(&[], 0).now.is_empty());
+    let cause = |bad: &[_], late| findings_for_links(bad, late).now.remove(0).cause;
+    assert!(findings_for_links(&[], 0).now.is_empty());
     assert!(cause(&[(1, 3), (2, 3)], 0).starts_with("The network connection of n3"));
     assert!(cause(&[(1, 3), (2, 3)], 60).starts_with("n3 answers late"));
     assert!(cause(&[(1, 3)], 0).starts_with("Packets between n1 and n3"));
@@ -104,7 +104,7 @@ fn what_raises_no_alarm_is_found_too() {
     ] {
         assert!(found.to_string().contains(part), "no {part} in {found}");
     }
-    assert_eq!(found.over, [": down", ": it lost its files"]);
+    assert_eq!(found.cleared, [": down", ": it lost its files"]);
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alar
                 .starts_with("Calls to server `erp` have failed 90 times"),
         "{ended:?}"
     );
-    assert_eq!(ended[0].follow, ["The app fails."]);
+    assert_eq!(ended[0].consequences, ["The app fails."]);
     assert_eq!(
         of_ages(240, 1)[0].cause,
         "The app fails.",
@@ -301,7 +301,10 @@ fn keys_that_go_missing_after_their_source_has_failed_are_part_of_its_finding() 
 
     let after = of_misses("cards", "2027-01-03T08:00:30.000Z");
     assert_eq!(
-        (after.now[0].beside.as_slice(), after.trends.len()),
+        (
+            after.now[0].concurrent_changes.as_slice(),
+            after.trends.len()
+        ),
         (&["Reads miss.".to_owned()][..], 0)
     );
     assert_eq!(

@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::{Table, table};
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 
-/// An id, a title, a document, its list, and the columns as `Heading=/pointer`.
+/// Each section has an id, a title, the name of a document, the pointer to its array, and its
+/// columns. The columns have the form `Heading=/pointer`, and are separated by `|`.
 const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
     (
         "outcomes",
@@ -64,14 +65,14 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "Documents in force",
         "documents",
         "/documents",
-        VERSIONS,
+        VERSION_COLUMNS,
     ),
     (
         "staged",
         "Staged versions",
         "documents",
         "/staged",
-        VERSIONS,
+        VERSION_COLUMNS,
     ),
     (
         "routes",
@@ -133,12 +134,12 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
     ),
 ];
 
-const VERSIONS: &str =
+const VERSION_COLUMNS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// Features that have no definition beyond their bucket: an id, a title, and words of their
-/// activities.
-const BY_OUTCOMES: [(&str, &str, &[&str]); 5] = [
+/// The features that have no definition beyond their bucket. Each has an id, a title, and keywords
+/// that select its activities among the outcomes.
+const OUTCOME_SECTIONS: [(&str, &str, &[&str]); 5] = [
     (
         "presence",
         "Presence",
@@ -153,21 +154,28 @@ const BY_OUTCOMES: [(&str, &str, &[&str]); 5] = [
 pub(super) fn tables(documents: &Documents) -> Vec<Table> {
     let has_app = !list(documents, "app", "/app/versions").is_empty();
     let mut tables = vec![resources(documents)];
-    for (id, title, document, at, columns) in SECTIONS.iter().filter(|it| it.2 != "app" || has_app)
-    {
+
+    for (id, title, document, at, columns) in SECTIONS {
+        if *document == "app" && !has_app {
+            continue;
+        }
+
         let columns: Vec<_> = columns
             .split('|')
             .filter_map(|column| column.split_once('='))
             .collect();
         tables.push(table(id, title, documents, document, at, &columns));
     }
-    for (id, title, words) in BY_OUTCOMES {
-        let is_its = |row: &&Value| {
-            words
+
+    for (id, title, keywords) in OUTCOME_SECTIONS {
+        let is_of_feature = |row: &&Value| {
+            keywords
                 .iter()
-                .any(|word| text(row, "/activity").contains(word))
+                .any(|keyword| text(row, "/activity").contains(keyword))
         };
-        let rows = list(documents, "outcomes", "/series").iter().filter(is_its);
+        let rows = list(documents, "outcomes", "/series")
+            .iter()
+            .filter(is_of_feature);
         let rows = rows
             .map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"]))
             .collect();
@@ -178,6 +186,7 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
             rows,
         });
     }
+
     tables.extend([source_runs(documents), second_site(documents)]);
     tables
 }
@@ -213,9 +222,9 @@ fn second_site(documents: &Documents) -> Table {
         .get("site")
         .and_then(|site| site.get("link"))
         .filter(|link| link.is_object());
-    let row = link.map(|it| {
+    let row = link.map(|link| {
         cells(
-            it,
+            link,
             &[
                 "/state",
                 "/kind",
@@ -247,6 +256,7 @@ fn resources(documents: &Documents) -> Table {
     let mut rows: Vec<_> = pools
         .map(|pool| cells(pool, &["/machine", "/what", "/used", "/limit"]))
         .collect();
+
     for machine in list(documents, "machines", "/machines") {
         let name = text(machine, "/name");
         let member = list(documents, "members", "/members")
@@ -263,6 +273,7 @@ fn resources(documents: &Documents) -> Table {
         let used = number(machine, "/disk/total")
             .zip(number(machine, "/disk/free"))
             .map(|(all, free)| all.saturating_sub(free));
+
         let figures = [
             ("Processors", load, quota.or(Some("100 %".to_owned()))),
             (
@@ -281,6 +292,7 @@ fn resources(documents: &Documents) -> Table {
             Some(vec![name.clone(), what.to_owned(), used?, limit?])
         }));
     }
+
     rows.sort();
     Table {
         id: "resources",
