@@ -1,5 +1,5 @@
-//! `/activity`: what happened, in one place with one search: changes, lines of the log, crash
-//! reports. Each has a page of its own with more filters.
+//! `/activity`: one search over the timeline, the log and the crash reports. Each of the three also
+//! has its own page with more filters.
 
 use askama::Template;
 use axum::extract::State;
@@ -18,22 +18,21 @@ use ringfort_http::query::Query;
 use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 
-/// The page.
 pub const ACTIVITY: &str = "/activity";
 
-/// How far back one can look, by name.
-pub const BACK: [(&str, &str); 4] = [
+/// The periods that the form offers, each as its `since` value and its label.
+pub const PERIODS: [(&str, &str); 4] = [
     ("1d", "Last day"),
     ("1h", "Last hour"),
     ("7d", "Last 7 days"),
     ("30d", "Last 30 days"),
 ];
 
-/// Of each kind: the pages of each have all.
+/// The rows shown of the timeline and of the log. Their own pages list the rest.
 const ROWS_MAX: usize = 15;
 const CRASHES_MAX: usize = 5;
 
-/// What is looked for.
+/// The filters of the search form.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Search {
     text: String,
@@ -42,7 +41,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// As the address says.
+    /// Parses the filters from the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let since = query
             .text("since")?
@@ -54,6 +53,7 @@ impl Search {
             None | Some("") => None,
             Some(_) => query.number("node")?,
         };
+
         Ok(Self {
             text: query.text("text")?.unwrap_or_default().trim().to_owned(),
             since,
@@ -61,7 +61,7 @@ impl Search {
         })
     }
 
-    /// As parameters of an address: the pages of each kind take the same.
+    /// Returns the filters as a query string, which the three detailed pages also accept.
     pub fn query(&self) -> String {
         let node = self.node.map(|node| node.to_string()).unwrap_or_default();
         format!(
@@ -75,12 +75,12 @@ impl Search {
         self.since == value
     }
 
-    fn is_of(&self, node: &u64) -> bool {
+    fn is_node(&self, node: &u64) -> bool {
         self.node == Some(*node)
     }
 
-    /// Parameters of a page as that page reads them: empty ones are left out.
-    fn asks(&self, path: &str, level: &str) -> Result<Query, Problem> {
+    /// Builds the query for the page at `path`, without the empty parameters.
+    fn query_for(&self, path: &str, level: &str) -> Result<Query, Problem> {
         let given = [
             ("text", self.text.clone()),
             ("since", self.since.clone()),
@@ -94,6 +94,7 @@ impl Search {
         let pairs: Vec<String> = pairs
             .map(|(name, value)| format!("{name}={}", show::escaped(&value)))
             .collect();
+
         let uri: Uri = format!("{path}?{}", pairs.join("&"))
             .parse()
             .unwrap_or_default();
@@ -103,16 +104,16 @@ impl Search {
 
 #[derive(Template)]
 #[template(path = "activity.html")]
-struct Activity {
+struct ActivityPage {
     page: Page,
-    view: View,
+    view: ActivityView,
 }
 
-struct View {
+struct ActivityView {
     search: Search,
     names: Names,
-    wrong: Vec<AlarmView>,
-    /// Newest first.
+    active_alarms: Vec<AlarmView>,
+    /// The entries of the timeline, newest first.
     changes: Vec<EntryView>,
     lines: Vec<Row>,
     crashes: Vec<Group>,
@@ -126,29 +127,32 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         is_live: page.is_live && search.text.is_empty(),
         ..page
     };
-    page::render(&Activity {
+
+    page::render(&ActivityPage {
         page,
         view: view(&node, search).await?,
     })
 }
 
-async fn view(node: &Node, search: Search) -> Result<View, Problem> {
+async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
     let names = node.control.node_names();
-    // Without a word to look for, only what somebody should know of the log.
+    // Without a search text, show only the warnings and errors of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
-    let (wrong, changes, lines, crashes) = tokio::join!(
+    let (active_alarms, changes, lines, crashes) = tokio::join!(
         node.alarms.of_all(),
         changes(node, &search),
         lines(node, &search, level),
-        found(node, &search)
+        crash_groups(node, &search)
     );
-    let wrong = if search.text.is_empty() {
-        alarms::of_all(&wrong.alarms, &names)
+
+    let active_alarms = if search.text.is_empty() {
+        alarms::of_all(&active_alarms.alarms, &names)
     } else {
         Vec::new()
     };
-    Ok(View {
-        wrong,
+
+    Ok(ActivityView {
+        active_alarms,
         changes,
         lines: lines?,
         crashes: crashes?,
@@ -165,26 +169,29 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
         phrase: Phrase::new(&search.text),
         ..Filter::default()
     };
+
     let mut entries = node.timeline.view(&filter).await.entries;
     if search.text.is_empty() {
         crate::diagnostics::timeline::fold_alarms(&mut entries);
     }
+
     entries.reverse();
     entries.truncate(ROWS_MAX);
     entries
 }
 
 async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<Row>, Problem> {
-    logs::newest_rows(node, &search.asks(logs::LOGS, level)?, ROWS_MAX).await
+    logs::newest_rows(node, &search.query_for(logs::LOGS, level)?, ROWS_MAX).await
 }
 
-async fn found(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
-    // Its days are whole ones: all that are kept are few.
-    let named = Search {
+async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
+    // Search all crash reports: their filter takes only whole days, and few reports are kept.
+    let all_days = Search {
         since: String::new(),
         ..search.clone()
     };
-    let mut groups = crashes::groups(node, &named.asks(crashes::LIST, "")?).await?;
+
+    let mut groups = crashes::groups(node, &all_days.query_for(crashes::LIST, "")?).await?;
     groups.truncate(CRASHES_MAX);
     Ok(groups)
 }

@@ -37,7 +37,7 @@ const FIELDS: [(&str, &str, &str); 19] = [
     ("--decimal-comma", "type", "Compare as"),
 ];
 
-/// The first words of commands, with their page. The first match counts.
+/// The prefixes of commands, with the page that does the same. The first match counts.
 const PAGES: [(&[&str], &str); 19] = [
     (&["app logs"], "App › Log"),
     (
@@ -92,9 +92,9 @@ const VERBS: [(&str, &str); 6] = [
     ("until ", "until you use "),
 ];
 
-/// A refusal as a sentence for the console.
+/// Rewrites a problem's detail as a sentence for the console.
 pub fn of_problem(problem: &Problem) -> String {
-    // These quote what users or their code have written, and advise nothing.
+    // These problems quote what users or their code have written, and contain no advice.
     let is_quotation = [stale::CONFLICT, form::TAKEN, METHOD_FAILED].contains(&problem.code);
     if is_quotation {
         show::sentence(&problem.detail)
@@ -103,22 +103,23 @@ pub fn of_problem(problem: &Problem) -> String {
     }
 }
 
-/// A message as a sentence for the console.
+/// Rewrites a message as a sentence for the console. Flags and commands stand in backticks.
 pub fn sentence(message: &str) -> String {
-    let paired = message.matches('`').count() / 2 * 2;
+    let paired_backticks = message.matches('`').count() / 2 * 2;
     let mut text = String::new();
-    for (position, part) in message.splitn(paired + 1, '`').enumerate() {
+    for (position, part) in message.splitn(paired_backticks + 1, '`').enumerate() {
         if position % 2 == 0 {
             text += part;
-        } else if let Some(place) = describe_field(part).or_else(|| describe_page(part)) {
+        } else if let Some(description) = describe_field(part).or_else(|| describe_page(part)) {
             if let Some((old, new)) = VERBS.iter().find(|(old, _)| text.ends_with(old)) {
                 text.replace_range(text.len() - old.len().., new);
             }
-            text += &place;
+            text += &description;
         } else {
             text += &format!("`{part}`");
         }
     }
+
     show::sentence(&text)
 }
 
@@ -146,13 +147,16 @@ fn describe_field(code: &str) -> Option<String> {
 }
 
 fn describe_page(code: &str) -> Option<String> {
-    // No page finds a machine at a new address.
-    let command = code
-        .strip_prefix("ringfort ")
-        .filter(|command| !command.starts_with("members find"))?;
-    let begins_with = |words: &&str| {
+    let command = code.strip_prefix("ringfort ")?;
+
+    // The console has no equivalent of `members find`.
+    if command.starts_with("members find") {
+        return None;
+    }
+
+    let begins_with = |prefix: &&str| {
         command
-            .strip_prefix(words)
+            .strip_prefix(prefix)
             .is_some_and(|it| it.is_empty() || it.starts_with(' '))
     };
     PAGES

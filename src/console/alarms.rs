@@ -1,4 +1,4 @@
-//! Alarms as people read them: one sentence, what to do, and the rest folded away.
+//! Alarms as the console shows them: a summary, what to do, and collapsed details.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,28 @@ use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 
 mod help;
 
-/// What machines are called.
+/// The names of the machines, by id.
 pub type Names = BTreeMap<NodeId, String>;
 
 /// An alarm with everything that follows from it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AlarmView {
-    /// Names it in the page.
+    /// The id of the alarm's HTML element.
     pub id: String,
-    /// `bad` or `warn`.
+    /// The CSS class: `bad` or `warn`.
     pub kind: &'static str,
-    /// Without a full stop.
+    /// The headline, without a full stop.
     pub summary: String,
     pub since: String,
-    /// Shown unfolded where the summary names no token, bucket or job.
+    /// The cause, if it is shown outside the details because the summary names no token, bucket or
+    /// job.
     pub cause: Option<Prose>,
-    /// In one sentence.
+    /// The first sentence of the advice.
     pub to_do: Prose,
-    /// Why, what else can be done, and what follows from it.
+    /// The cause if `cause` is unset, the rest of the advice, and the alarms that follow from this
+    /// one.
     pub details: Vec<Prose>,
-    /// Its section of the manual; none for a code that only a newer release knows.
+    /// The link to the manual, or `None` for a code that only a newer release knows.
     pub help: Option<&'static str>,
     pub remedy: Option<Remedy>,
 }
@@ -44,50 +46,57 @@ pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
 }
 
 /// The alarms of all machines.
-pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
+pub fn of_all(reported: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
     views(
-        &told
+        &reported
             .iter()
-            .map(|told| told.alarm.clone())
+            .map(|reported| reported.alarm.clone())
             .collect::<Vec<_>>(),
         names,
     )
 }
 
-fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
-    parts
+fn views(alarms: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
+    alarms
         .chunk_by(|_, next| next.follows_from.is_some())
         .filter_map(|group| view(group, names))
         .collect()
 }
 
-/// The cause and what to do, for a reader without a shell.
+/// Returns the cause, the advice and the remedy, worded for a reader without a shell.
 fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
-    // The advice of an app's own alarm is its vendor's.
-    let to_do = remedy
-        .as_ref()
-        .filter(|_| alarm.code != Code::AppAlarm.name())
-        .map_or_else(|| alarm.to_do.clone(), |remedy| remedy.to_do(&alarm.to_do));
+
+    // An app's own alarm keeps the advice that its vendor wrote.
+    let to_do = match &remedy {
+        Some(remedy) if alarm.code != Code::AppAlarm.name() => remedy.to_do(&alarm.to_do),
+        Some(_) | None => alarm.to_do.clone(),
+    };
+
     (remedy::cause_without_commands(&alarm.cause), to_do, remedy)
 }
 
 fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let (root, others) = group.split_first()?;
     let code = Code::named(&root.code);
-    let name = root.node.filter(|_| root.also_on.is_empty()).map(|node| {
-        names
-            .get(&node)
-            .cloned()
-            .unwrap_or_else(|| format!("machine {node}"))
-    });
+    let name = match root.node {
+        Some(node) if root.also_on.is_empty() => Some(
+            names
+                .get(&node)
+                .cloned()
+                .unwrap_or_else(|| format!("machine {node}")),
+        ),
+        Some(_) | None => None,
+    };
+
     let (cause, to_do, remedy) = in_words(root);
     let (to_do, more) = first_sentence(&to_do);
-    let follows = others
+    let consequences = others
         .iter()
         .map(in_words)
         .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
-    let is_of_use = code.is_some_and(|code| {
+
+    let shows_cause = code.is_some_and(|code| {
         code.is_of_use()
             || code.is_shared()
             || matches!(
@@ -95,12 +104,13 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
                 Code::AppAlarm | Code::JobsDead | Code::QueueUnattended
             )
     });
-    let details = (!is_of_use)
+    let details = (!shows_cause)
         .then(|| cause.clone())
         .into_iter()
         .chain([more.to_owned()])
-        .chain(follows)
+        .chain(consequences)
         .filter(|text| !text.is_empty());
+
     let is_critical = group
         .iter()
         .any(|alarm| alarm.severity == Severity::Critical);
@@ -118,7 +128,7 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
             |code| code.summary(name.as_deref()),
         ),
         since: root.since.clone(),
-        cause: is_of_use.then(|| Prose::of(&cause)),
+        cause: shows_cause.then(|| Prose::of(&cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
         help: code.map(help::link),
@@ -126,7 +136,7 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     })
 }
 
-/// The first sentence, and the others.
+/// Splits a text after its first sentence.
 fn first_sentence(text: &str) -> (&str, &str) {
     let ends = |(at, _): &(usize, &str)| text.split_at(at + 2).1.starts_with(char::is_uppercase);
     text.match_indices(". ")

@@ -163,17 +163,17 @@ impl AppPage {
 
     /// Each error once, with its count on all machines, the most frequent first.
     fn errors(&self) -> Vec<(&str, u64)> {
-        let mut counts = BTreeMap::<&str, u64>::new();
+        let mut count_by_reason = BTreeMap::<&str, u64>::new();
         for cause in self
             .status
             .machines
             .iter()
             .flat_map(|machine| &machine.causes)
         {
-            *counts.entry(&cause.reason).or_default() += cause.count;
+            *count_by_reason.entry(&cause.reason).or_default() += cause.count;
         }
 
-        let mut errors = Vec::from_iter(counts);
+        let mut errors = Vec::from_iter(count_by_reason);
         sort::by_key(&mut errors, |(_, count)| std::cmp::Reverse(*count));
         errors
     }

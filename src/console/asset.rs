@@ -1,6 +1,6 @@
-//! `/static`: what the browser gets beside pages, compiled into the binary. An address carries a
-//! part of its file's checksum, so that browsers may keep it for ever and a new release is seen at
-//! once.
+//! `/static`: the styles, scripts and images that are compiled into the binary. Each URL contains a
+//! part of its file's checksum, so browsers may cache it forever and still load a new release's
+//! file at once.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -16,10 +16,10 @@ use crate::page::Refused;
 use ringfort_base::codec;
 use ringfort_http::problem::Problem;
 
-/// How axum matches an asset's path.
+/// The route of all assets.
 pub const PATH: &str = "/static/{version}/{*file}";
 
-/// Hexadecimal digits of the checksum in an address: 48 bits tell a handful of files apart.
+/// The hexadecimal digits of the checksum in a URL. 48 bits are enough for so few files.
 const VERSION_CHARS: usize = 12;
 
 #[derive(Embed)]
@@ -32,19 +32,19 @@ fn version(file: &EmbeddedFile) -> String {
     hash
 }
 
-/// Where a page finds a file: `/static/0123456789ab/console.css`.
+/// Returns the URL of an asset, such as `/static/0123456789ab/console.css`.
 pub fn url(name: &str) -> String {
     let version = Static::get(name).map_or_else(|| "absent".to_owned(), |file| version(&file));
     format!("/static/{version}/{name}")
 }
 
 pub async fn show(request: Request) -> Result<Response, Refused> {
-    let answer = answer(request.uri().path(), request.headers());
-    std::future::ready(answer).await
+    let response = respond(request.uri().path(), request.headers());
+    std::future::ready(response).await
 }
 
-fn answer(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
-    let absent = || {
+fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
+    let not_found = || {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no_such_asset",
@@ -52,63 +52,79 @@ fn answer(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         )
     };
     let rest = path.strip_prefix("/static/").unwrap_or_default();
-    let (asked, name) = rest.split_once('/').ok_or_else(absent)?;
-    let media_type = media_type(name).ok_or_else(absent)?;
-    let file = Static::get(name).ok_or_else(absent)?;
+    let (requested_version, name) = rest.split_once('/').ok_or_else(not_found)?;
+    let media_type = media_type(name).ok_or_else(not_found)?;
+    let file = Static::get(name).ok_or_else(not_found)?;
+
     let version = version(&file);
-    let packed = takes_gzip(headers).then(|| packed(name, &file)).flatten();
+    let compressed = if accepts_gzip(headers) {
+        compress(name, &file)
+    } else {
+        None
+    };
     let etag = format!(
         "\"{version}{}\"",
-        if packed.is_some() { "-gzip" } else { "" }
+        if compressed.is_some() { "-gzip" } else { "" }
     );
-    // A page of another release may ask for a file that has changed since: it gets ours, and must
-    // not keep it.
-    let caching = if asked == version {
+
+    // A page of another release may request a file that has changed since. It gets this release's
+    // file, which it must not cache.
+    let caching = if requested_version == version {
         "public, max-age=31536000, immutable"
     } else {
         "no-cache"
     };
-    let cached = headers
+    let is_cached = headers
         .get(header::IF_NONE_MATCH)
         .is_some_and(|known| known.as_bytes() == etag.as_bytes());
-    let head = [
+    let cache_headers = [
         (header::CACHE_CONTROL, caching),
         (header::ETAG, etag.as_str()),
         (header::VARY, "accept-encoding"),
     ];
-    if cached {
-        return Ok((StatusCode::NOT_MODIFIED, head).into_response());
+    if is_cached {
+        return Ok((StatusCode::NOT_MODIFIED, cache_headers).into_response());
     }
-    let typed = [(header::CONTENT_TYPE, media_type)];
-    Ok(match packed {
-        Some(packed) => (head, typed, [(header::CONTENT_ENCODING, "gzip")], packed).into_response(),
-        None => (head, typed, file.data).into_response(),
+
+    let content_type = [(header::CONTENT_TYPE, media_type)];
+    Ok(match compressed {
+        Some(compressed) => (
+            cache_headers,
+            content_type,
+            [(header::CONTENT_ENCODING, "gzip")],
+            compressed,
+        )
+            .into_response(),
+        None => (cache_headers, content_type, file.data).into_response(),
     })
 }
 
-/// The file in gzip: as it was packed ahead, or packed now, which browsers ask for once a release.
-fn packed(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
-    if let Some(ahead) = Static::get(&format!("{name}.gz")) {
-        return Some(ahead.data);
+/// Returns the file in gzip, from its precompressed copy if it has one. Compressing on demand is
+/// cheap, because a browser requests a file once per release.
+fn compress(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
+    if let Some(precompressed) = Static::get(&format!("{name}.gz")) {
+        return Some(precompressed.data);
     }
+
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&file.data).ok()?;
     encoder.finish().ok().map(Cow::Owned)
 }
 
-/// Whether the browser unpacks gzip. One that wants it with quality 0 has no reason to name it.
-fn takes_gzip(headers: &HeaderMap) -> bool {
-    let named = headers
+/// Whether the browser accepts gzip. Quality values are not parsed, because a browser that refuses
+/// gzip has no reason to list it.
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let values = headers
         .get_all(header::ACCEPT_ENCODING)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    named
+    values
         .flat_map(|value| value.split(','))
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// What browsers get, large ones packed beside it (`.gz`, made with `gzip -9n`); other files of the
-/// folder are for the people who build.
+/// Returns the media type of a file that is served. Large files have a precompressed copy (`.gz`,
+/// made with `gzip -9n`). The other files of the folder are for developers.
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

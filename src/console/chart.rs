@@ -1,6 +1,6 @@
-//! Line charts as SVG, drawn on the server: paths in a box of fixed units that the page stretches,
-//! so that words around it stay readable at every width. Each chart has a title, a description and
-//! its figures as a table.
+//! Line charts, drawn as SVG on the server. The paths lie in a box of fixed units that the page
+//! stretches, so the labels around it stay readable at every width. Each chart has a title, a
+//! description and a table of its values.
 
 use std::fmt::Write as _;
 
@@ -9,20 +9,21 @@ use ringfort_base::units;
 
 pub mod axis;
 
-/// Units of the box: wide enough that a step of five seconds in fifteen minutes is several of them.
+/// The width of the box. In a chart of fifteen minutes, a step of five seconds spans several units.
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 120.0;
 
-/// A chart of less than a minute would only jump.
+/// The shortest span of a chart. A shorter one would jump with each update.
 pub const SPAN_MS_MIN: u64 = 60_000;
 
-/// Rows of the table beside a chart: what a listener can follow.
+/// The rows of a chart's table, few enough to follow with a screen reader.
 const ROWS_MAX: usize = 15;
 
-/// Points drawn of one line: more would be finer than a screen and heavier than a page may be.
+/// The points drawn per line. More would exceed a screen's resolution and a page's size budget.
 const POINTS_MAX: usize = 180;
 
-/// What the figures of a chart are. Script writes the one under the pointer in the same way.
+/// The unit of a chart's values. The browser's script formats the value under the pointer in the
+/// same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     PerSecond,
@@ -32,18 +33,18 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// A figure in words.
-    pub fn words(self, value: f64) -> String {
+    /// Formats a value with this unit.
+    pub fn format_value(self, value: f64) -> String {
         match self {
             Self::PerSecond if value > 0.0 && value < 10.0 => format!("{value:.1}/s"),
-            Self::PerSecond => format!("{}/s", units::count(whole(value))),
-            Self::Microseconds => units::latency(whole(value)),
-            Self::Count => units::count(whole(value)),
-            Self::Bytes => units::size(whole(value)),
+            Self::PerSecond => format!("{}/s", units::count(round_to_u64(value))),
+            Self::Microseconds => units::latency(round_to_u64(value)),
+            Self::Count => units::count(round_to_u64(value)),
+            Self::Bytes => units::size(round_to_u64(value)),
         }
     }
 
-    /// Its name for script.
+    /// The name by which the browser's script knows the unit.
     pub fn name(self) -> &'static str {
         match self {
             Self::PerSecond => "rate",
@@ -59,94 +60,94 @@ impl Unit {
     clippy::cast_sign_loss,
     reason = "saturates, and NaN becomes 0"
 )]
-fn whole(number: f64) -> u64 {
+fn round_to_u64(number: f64) -> u64 {
     number.round() as u64
 }
 
-/// Something that changed, to be marked on a chart.
+/// An event that is marked on a chart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mark {
     pub at_ms: u64,
     pub text: String,
 }
 
-/// Marks that fit beside each other, and bytes of what one says.
+/// The number of marks that fit side by side. Closer ones are merged.
 const MARKS_MAX: u64 = 40;
-/// See [`MARKS_MAX`].
+/// The limit for the text of merged marks.
 const MARK_BYTES_MAX: usize = 240;
 
 /// One line of a chart.
 pub struct Line {
-    /// Its name in the legend.
+    /// The label in the legend.
     pub name: String,
-    /// Its colour, `c1` to `c6` of the style or that of a machine, and its dashes.
+    /// The CSS class for colour and dashes: `c1` to `c6`, or that of a machine.
     pub class: &'static str,
-    /// What it shows, at each instant of the chart; `None` where there is nothing to show.
+    /// The value at each instant of the chart, or `None` for a gap.
     pub values: Vec<Option<f64>>,
 }
 
 /// A chart to be drawn.
 pub struct Plot {
-    /// Names it in the page.
+    /// The id of the chart's HTML element.
     pub id: &'static str,
     pub title: &'static str,
     pub unit: Unit,
-    /// Instants in milliseconds since 1970, rising, each with its RFC 3339 text.
+    /// The instants of the values in milliseconds since 1970, in ascending order.
     pub instants: Vec<u64>,
-    /// The last instant that fits, and how much fits before it, in milliseconds.
+    /// The time at the right edge.
     pub end_ms: u64,
-    /// See `end_ms`.
+    /// The time between the left and the right edge.
     pub span_ms: u64,
-    /// Its lines; each has as many values as there are instants.
+    /// Each line has one value per instant.
     pub lines: Vec<Line>,
-    /// What changed meanwhile, oldest first.
+    /// The events to mark, oldest first.
     pub marks: Vec<Mark>,
 }
 
-/// A chart as its template wants it.
+/// A drawn chart, ready for its template.
 pub struct Chart {
-    /// Names it in the page.
+    /// The id of the chart's HTML element.
     pub id: &'static str,
     pub title: &'static str,
-    /// In a sentence, for who does not see it.
+    /// The text alternative for screen readers.
     pub description: String,
-    /// The figures of the vertical axis, from the top, each with the height of its rule.
+    /// The labels of the vertical axis from the top, each with the y coordinate of its grid line.
     pub levels: Vec<(String, String)>,
     pub ticks: Vec<Tick>,
-    /// The figure at its upper edge and its unit, for script.
+    /// The value at the upper edge and its unit, for the browser's script.
     pub scale: (f64, Unit),
     pub ends_ms: (u64, u64),
-    pub paths: Vec<Drawn>,
-    /// What changed, by how far from the left it is.
+    pub paths: Vec<DrawnLine>,
+    /// The x coordinate and the text of each mark.
     pub marks: Vec<(String, String)>,
-    pub rows: Vec<Row>,
+    pub rows: Vec<ChartRow>,
 }
 
-/// One line, drawn.
-pub struct Drawn {
+/// One line of a chart as an SVG path.
+pub struct DrawnLine {
     pub name: String,
     pub class: &'static str,
     pub path: String,
-    /// Its last figure.
+    /// The last value, formatted.
     pub last: String,
 }
 
 /// One row of a chart's table.
-pub struct Row {
-    /// RFC 3339.
+pub struct ChartRow {
+    /// The time in RFC 3339.
     pub at: String,
-    /// One figure to each line.
+    /// One formatted value per line.
     pub figures: Vec<String>,
 }
 
 impl Chart {
-    /// Whether there is nothing to be seen.
+    /// Whether no line has a point.
     pub fn is_empty(&self) -> bool {
         self.paths.iter().all(|drawn| drawn.path.is_empty())
     }
 }
 
-/// Draws it.
+/// Scales a plot, and computes its paths, axes, marks and table.
 pub fn draw(plot: &Plot) -> Chart {
     let values = plot
         .lines
@@ -155,21 +156,25 @@ pub fn draw(plot: &Plot) -> Chart {
     let highest = values.fold(0.0, f64::max);
     let levels = axis::levels(plot.unit, highest);
     let top = levels.first().copied().unwrap_or(1.0);
+
     let level = |value: f64| {
         (
-            plot.unit.words(value).replace(".0", ""),
+            plot.unit.format_value(value).replace(".0", ""),
             format!("{:.1}", HEIGHT - value / top * HEIGHT),
         )
     };
-    let figure =
-        |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |value| plot.unit.words(value));
-    let paths = plot.lines.iter().map(|line| Drawn {
+    let figure = |value: Option<f64>| {
+        value.map_or_else(|| "–".to_owned(), |value| plot.unit.format_value(value))
+    };
+
+    let paths = plot.lines.iter().map(|line| DrawnLine {
         name: line.name.clone(),
         class: line.class,
         path: path(plot, &line.values, top),
         last: figure(line.values.last().copied().flatten()),
     });
-    let paths: Vec<Drawn> = paths.collect();
+    let paths: Vec<DrawnLine> = paths.collect();
+
     let now: Vec<String> = paths
         .iter()
         .map(|drawn| format!("{} {}", drawn.name, drawn.last))
@@ -180,7 +185,7 @@ pub fn draw(plot: &Plot) -> Chart {
         description: format!(
             "Now: {}. Highest: {}.",
             now.join(", "),
-            plot.unit.words(highest)
+            plot.unit.format_value(highest)
         ),
         levels: levels.into_iter().map(level).collect(),
         ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
@@ -192,15 +197,16 @@ pub fn draw(plot: &Plot) -> Chart {
     }
 }
 
-/// Those near each other are one mark.
+/// Returns the x coordinate and the text of each mark. Marks that are close together are merged.
 fn marks(plot: &Plot) -> Vec<(String, String)> {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
-    let within = plot
+    let visible = plot
         .marks
         .iter()
         .filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
+
     let mut drawn: Vec<(u64, String)> = Vec::new();
-    for mark in within {
+    for mark in visible {
         let after_ms = mark.at_ms - begin_ms;
         match drawn.last_mut() {
             Some((last, text)) if after_ms.abs_diff(*last) < plot.span_ms / MARKS_MAX => {
@@ -212,6 +218,7 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
             Some(_) | None => drawn.push((after_ms, mark.text.clone())),
         }
     }
+
     let x = |after_ms: u64| after_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
     drawn
         .into_iter()
@@ -223,33 +230,39 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
 fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
     let mut path = String::new();
-    let mut drawing = false;
-    let together = values.len().div_ceil(POINTS_MAX).max(1);
-    for (instants, values) in plot.instants.chunks(together).zip(values.chunks(together)) {
-        // Of several the highest: a peak is what people look for.
+    let mut is_drawing = false;
+    let chunk_size = values.len().div_ceil(POINTS_MAX).max(1);
+
+    for (instants, values) in plot
+        .instants
+        .chunks(chunk_size)
+        .zip(values.chunks(chunk_size))
+    {
+        // Draw the highest value of each chunk, so that no peak is lost.
         let highest = values.iter().flatten().copied().reduce(f64::max);
         let (Some(at), Some(value)) = (instants.last().filter(|at| **at >= begin_ms), highest)
         else {
-            drawing = false;
+            is_drawing = false;
             continue;
         };
+
         let x = (at - begin_ms) as f64 / plot.span_ms.max(1) as f64 * WIDTH;
         let y = HEIGHT - value / top * HEIGHT;
-        // A lone point has a length of nothing, which round ends make a dot.
-        let step = if drawing { 'L' } else { 'M' };
-        let dot = if drawing { "" } else { "h0" };
+        // `h0` adds a segment of length zero, which round line caps show as a dot.
+        let command = if is_drawing { 'L' } else { 'M' };
+        let dot = if is_drawing { "" } else { "h0" };
         // Writing to a String cannot fail.
-        let _infallible = write!(path, "{step}{x:.1} {y:.1}{dot}");
-        drawing = true;
+        let _infallible = write!(path, "{command}{x:.1} {y:.1}{dot}");
+        is_drawing = true;
     }
     path
 }
 
-fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
-    let every = plot.instants.len().div_ceil(ROWS_MAX).max(1);
-    // From the newest back, so that "now" is always among them.
-    let instants = plot.instants.iter().enumerate().rev().step_by(every);
-    let row = |(index, at): (usize, &u64)| Row {
+fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
+    let stride = plot.instants.len().div_ceil(ROWS_MAX).max(1);
+    // Step back from the newest instant, so that the table always includes it.
+    let instants = plot.instants.iter().enumerate().rev().step_by(stride);
+    let row = |(index, at): (usize, &u64)| ChartRow {
         at: ringfort_base::time::rfc3339(*at),
         figures: plot
             .lines

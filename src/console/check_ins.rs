@@ -62,7 +62,7 @@ pub async fn check_in(State(node): State<Node>) -> Answer {
     Ok(page::see_other(&format!("{PATH}?done=checked-in")))
 }
 
-/// Leads to the page on which an admin confirms an uploaded file too.
+/// Checks an offer, and leads to the same confirmation page as an uploaded file does.
 pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let unknown = || {
         Problem::bad_request(

@@ -1,5 +1,5 @@
-//! `/crashes`: what failed in the cluster, grouped by cause, and each report. Every filter is in
-//! the address; a new report appears by itself.
+//! `/crashes`: the cluster's crash reports grouped by cause, and a page for each report. All
+//! filters are in the URL, and the list updates itself.
 
 use askama::Template;
 use axum::extract::State;
@@ -18,48 +18,48 @@ use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_observe::logline::text;
 
-const REPORT_PARAM: Param = Param::from_pattern(ONE);
+const REPORT_PARAM: Param = Param::from_pattern(REPORT);
 
-/// All of them.
+/// The route of the list.
 pub const LIST: &str = "/crashes";
-/// One report.
-pub const ONE: &str = "/crashes/{id}";
+/// The route of one report.
+pub const REPORT: &str = "/crashes/{id}";
 
-/// Groups on a page, and reports in each: enough to see which, and within the size of a page.
+/// The groups that the list shows. With [`ROWS_MAX`], this keeps it within a page's size budget.
 const GROUPS_MAX: usize = 50;
-/// See [`GROUPS_MAX`].
+/// The reports shown in each group.
 const ROWS_MAX: usize = 5;
-/// Letters of a reason on the page of all.
+/// The characters of a reason that the list shows.
 const REASON_CHARS: usize = 300;
 
 #[derive(Template)]
 #[template(path = "crashes/list.html")]
-struct List {
+struct CrashListPage {
     page: Page,
-    view: View,
+    view: CrashListView,
 }
 
-/// Reports that fit, and what was looked for.
+/// The reports that match a filter, and that filter.
 #[derive(Default)]
-pub(super) struct View {
+pub(super) struct CrashListView {
     pub(super) asked: FilterForm,
     pub(super) groups: Vec<Group>,
     pub(super) more: usize,
     pub(super) unheard: Vec<SilentNode>,
     pub(super) damaged: Vec<String>,
-    /// Why nothing is shown; empty where it is.
+    /// Why the filter is invalid, or empty if it is valid.
     pub(super) refused: String,
 }
 
 #[derive(Template)]
 #[template(path = "crashes/one.html")]
-struct One {
+struct CrashReportPage {
     page: Page,
     report: Report,
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
-/// What is looked for, as it was given.
+/// The filter as it was typed, with one text for each of `crashes::PARAMETERS`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct FilterForm([String; 6]);
 
@@ -73,52 +73,53 @@ pub(super) struct Group {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
+
     let mut page = Page::live(&node, &visit, Section::Diagnostics, "Crashes");
     page.is_live &= view.refused.is_empty();
-    page::render(&List { page, view })
+    page::render(&CrashListPage { page, view })
 }
 
-/// Reports that fit, by cause.
+/// Returns the matching reports, grouped by cause.
 pub(super) async fn groups(node: &Node, query: &Query) -> Result<Vec<Group>, Problem> {
     Ok(view(node, query).await?.groups)
 }
 
-async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
-    View::of(query, async |meant| {
-        Ok(node.crash_reports.matching(&meant).await)
+async fn view(node: &Node, query: &Query) -> Result<CrashListView, Problem> {
+    CrashListView::of(query, async |crash_query| {
+        Ok(node.crash_reports.matching(&crash_query).await)
     })
     .await
 }
 
-impl View {
-    /// What is asked for, found by whoever keeps reports.
+impl CrashListView {
+    /// Parses the filter, and gets the matching reports from `find`.
     pub(super) async fn of(
         query: &Query,
         find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
-        let asked = FilterForm::of(query)?;
+        let filter = FilterForm::of(query)?;
         let found = match crashes::read(query) {
-            Ok(meant) => find(meant).await?,
-            // What was typed into the form is said on the page.
+            Ok(crash_query) => find(crash_query).await?,
+            // An invalid filter is explained on the page, beside its form.
             Err(problem) => {
                 return Ok(Self {
-                    asked,
+                    asked: filter,
                     refused: text::one_line(&problem.detail),
                     ..Self::default()
                 });
             }
         };
-        let mut groups = grouped(found.crashes);
+
+        let mut groups = group_by_cause(found.crashes);
         let more = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
-        let unheard = found.unheard;
-        let damaged = found.damaged;
+
         Ok(Self {
-            asked,
+            asked: filter,
             groups,
             more,
-            unheard,
-            damaged,
+            unheard: found.unheard,
+            damaged: found.damaged,
             refused: String::new(),
         })
     }
@@ -130,15 +131,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .report(&REPORT_PARAM.extract(&uri)?)
         .await
         .map_err(Problem::from)?;
+
     let parts = parts(&report);
-    page::render(&One {
+    page::render(&CrashReportPage {
         page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"),
         report,
         parts,
     })
 }
 
-impl One {
+impl CrashReportPage {
     /// The machine's log around the crash. Unlike the report's own lines, it has those of the
     /// supervisor.
     fn logs_url(&self) -> String {
@@ -154,7 +156,7 @@ impl One {
     }
 }
 
-/// Lines of a report, in the order in which they are read.
+/// Returns the heading and the lines of each non-empty section of a report, in reading order.
 pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
     let parts = [
         ("Backtrace, innermost first", &report.backtrace),
@@ -174,18 +176,19 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
 
 impl FilterForm {
     fn of(query: &Query) -> Result<Self, Problem> {
-        let mut asked = Self::default();
-        for (name, slot) in crashes::PARAMETERS.into_iter().zip(&mut asked.0) {
+        let mut form = Self::default();
+        for (name, slot) in crashes::PARAMETERS.into_iter().zip(&mut form.0) {
             query
                 .text(name)?
                 .unwrap_or_default()
                 .trim()
                 .clone_into(slot);
         }
-        Ok(asked)
+        Ok(form)
     }
 
-    /// One of them by name, as it is shown: an address may have been made by somebody else.
+    /// Returns a parameter for display. It is reduced to one line, because somebody else may have
+    /// crafted the URL.
     pub fn get(&self, name: &str) -> String {
         let named = crashes::PARAMETERS
             .into_iter()
@@ -207,7 +210,7 @@ impl FilterForm {
             .any(|name| name != "text" && !self.get(name).is_empty())
     }
 
-    /// As parameters of an address.
+    /// Returns the filter as a query string.
     pub fn query(&self) -> String {
         let given = crashes::PARAMETERS
             .into_iter()
@@ -218,8 +221,8 @@ impl FilterForm {
     }
 }
 
-/// By cause; the cause that was seen last comes first.
-fn grouped(views: Vec<CrashView>) -> Vec<Group> {
+/// Groups reports by cause. The cause that was seen last comes first.
+fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for view in views {
         let count = 1 + view.crash.repeats;
@@ -243,7 +246,7 @@ fn grouped(views: Vec<CrashView>) -> Vec<Group> {
     groups
 }
 
-/// The beginning of a reason.
+/// Shortens a reason to [`REASON_CHARS`] characters.
 pub fn begin(reason: &str) -> String {
     match reason.char_indices().nth(REASON_CHARS) {
         Some((at, _)) => format!("{}…", reason.get(..at).unwrap_or_default()),
@@ -265,7 +268,7 @@ pub fn details(reason: &str) -> Option<String> {
     Some(show::sentence(&begin(rest.trim())))
 }
 
-/// How a process ended, for people.
+/// Returns the label for a kind of crash.
 pub fn words(kind: &Kind) -> &'static str {
     match kind {
         Kind::Panic => "error in the program",
@@ -282,17 +285,17 @@ pub fn words(kind: &Kind) -> &'static str {
 mod tests {
     use askama::Template;
 
-    use super::{List, Page, Section, SilentNode, View};
+    use super::{CrashListPage, CrashListView, Page, Section, SilentNode};
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn while_a_machine_does_not_answer_the_page_does_not_say_that_nothing_has_crashed() {
-        let page = |unheard| {
-            List {
+    fn the_page_does_not_claim_that_nothing_has_crashed_while_a_machine_is_silent() {
+        let page = |silent_nodes| {
+            CrashListPage {
                 page: Page::for_test(Section::Diagnostics),
-                view: View {
-                    unheard,
-                    ..View::default()
+                view: CrashListView {
+                    unheard: silent_nodes,
+                    ..CrashListView::default()
                 },
             }
             .render()

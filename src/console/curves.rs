@@ -19,7 +19,7 @@ const CHART_POINTS: u64 = 90;
 const SPARK_POINTS: u64 = 30;
 /// The figures of a row cover this time, which is long enough for rare calls to show.
 pub const ROW_SPAN_S: u64 = 300;
-/// Stands where nothing was measured.
+/// The placeholder for a value that was not measured.
 pub const NONE: &str = "–";
 const COLOURS: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
 
@@ -52,20 +52,20 @@ pub struct Spark {
 
 impl HtmlSafe for Spark {}
 
-pub struct Row {
+pub struct TrafficRow {
     pub name: String,
     pub link: Option<String>,
     pub total: Period,
     pub spark: Spark,
 }
 
-/// A panel with a table of [`Row`]s.
+/// A panel with a table of [`TrafficRow`]s.
 #[derive(Template)]
 #[template(path = "parts/traffic.html")]
 pub struct TrafficTable {
     pub id: &'static str,
     pub title: &'static str,
-    pub rows: Vec<Row>,
+    pub rows: Vec<TrafficRow>,
 }
 
 impl HtmlSafe for TrafficTable {}
@@ -151,6 +151,7 @@ impl Curves {
             });
             self.draw(head, &ages_s, lines.collect())
         };
+
         let charts = vec![
             draw(("chart-calls", title, Unit::PerSecond), None, |it| {
                 Some(it.calls_per_s())
@@ -173,17 +174,18 @@ impl Curves {
     }
 
     pub fn queue_charts(&self, name: &str) -> Charts {
-        let is = |series: &Series, activity| series.object == name && series.activity == activity;
+        let matches_activity =
+            |series: &Series, activity| series.object == name && series.activity == activity;
         let lines: [(_, Select<'_>); 2] = [
-            ("New", &|it| is(it, NEW_JOBS)),
-            ("Tries", &|it| is(it, JOB_TRIES)),
+            ("New", &|it| matches_activity(it, NEW_JOBS)),
+            ("Tries", &|it| matches_activity(it, JOB_TRIES)),
         ];
         self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
     }
 
     pub fn sink_charts(&self, name: &str) -> Charts {
-        let lines: [(_, Select<'_>); 1] = [("Changes", &|it| {
-            it.object == name && it.activity == "deliveries"
+        let lines: [(_, Select<'_>); 1] = [("Changes", &|series| {
+            series.object == name && series.activity == "deliveries"
         })];
         self.with_backlog(
             self.charts("Deliveries", &lines),
@@ -223,8 +225,8 @@ impl Curves {
         charts
     }
 
-    pub fn row(&self, name: &str, link: Option<String>, select: Select<'_>) -> Row {
-        Row {
+    pub fn row(&self, name: &str, link: Option<String>, select: Select<'_>) -> TrafficRow {
+        TrafficRow {
             name: name.to_owned(),
             link,
             total: self.total(select, ROW_SPAN_S),
@@ -327,6 +329,7 @@ impl Spark {
             }
             text
         };
+
         Self {
             values: points(values),
             failures: if highest(failures) > 0.0 {
@@ -338,12 +341,12 @@ impl Spark {
     }
 }
 
-impl Row {
+impl TrafficRow {
     /// Per second, or per minute if that reads better.
     pub fn rate(&self) -> String {
         match self.total.calls_per_s() {
             rate if rate > 0.0 && rate < 0.5 => format!("{:.1}/min", rate * 60.0),
-            rate => Unit::PerSecond.words(rate),
+            rate => Unit::PerSecond.format_value(rate),
         }
     }
 

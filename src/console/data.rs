@@ -1,6 +1,6 @@
-//! Data: buckets, keys, values. What its pages share: the addresses of pages, the names in them,
-//! and keys as people see them. A key is any bytes; in an address it is percent-encoded, on a page
-//! it is escaped where it could deceive.
+//! The pages of buckets, keys and values. This file has what they share: routes, URLs and the
+//! display of keys. A key is arbitrary bytes, so it is percent-encoded in a URL, and escaped on a
+//! page wherever it could mislead.
 
 use std::fmt::Write as _;
 
@@ -44,55 +44,54 @@ pub mod upload;
 pub mod value;
 pub mod wizard;
 
-/// Bytes that the page of one key has for what depends on the key: addresses, values, editor. What
-/// every page loads and the frame of this one take about 75 KiB of the 150 KiB that a page may
-/// weigh.
+/// The size budget for the parts of a key's page that depend on the key: URLs, values and editor.
+/// The shared assets and the page's frame take about 75 KiB of the 150 KiB that a page may have.
 const PAGE_KEY_BYTES_MAX: usize = 72 * 1024;
 
-/// The paths of these pages, as axum matches them.
+/// The list of buckets.
 pub const BUCKETS: &str = "/data";
-/// See [`BUCKETS`].
+/// The wizard that creates a bucket.
 pub const NEW_BUCKET: &str = "/data/new";
-/// See [`BUCKETS`].
+/// The keys of a bucket.
 pub const BUCKET: &str = "/data/{bucket}";
-/// See [`BUCKETS`].
+/// The definition of a bucket.
 pub const ABOUT: &str = "/data/{bucket}/about";
-/// See [`BUCKETS`].
+/// Imports a file into a bucket.
 pub const IMPORT: &str = "/data/{bucket}/import";
-/// An import from a form, while it runs and when it is over.
+/// The progress and the result of an import.
 pub const IMPORTED: &str = "/data/{bucket}/import/{id}";
-/// Its rows that were not stored.
+/// The rows that an import has rejected.
 pub const IMPORT_ERRORS: &str = "/data/{bucket}/import/{id}/errors.csv";
-/// Imports into a bucket that is named in the form, and makes it.
+/// Imports into the bucket that the form names, and creates it if it is missing.
 pub const IMPORT_NEW: &str = "/data/new/import";
-/// See [`BUCKETS`].
+/// Removes a bucket.
 pub const REMOVE: &str = "/data/{bucket}/remove";
-/// See [`BUCKETS`].
+/// The form for a new key.
 pub const NEW_KEY: &str = "/data/{bucket}/new";
-/// See [`BUCKETS`].
+/// The page of one key.
 pub const KEY: &str = "/data/{bucket}/key";
-/// See [`BUCKETS`].
+/// The bytes of one value.
 pub const RAW: &str = "/data/{bucket}/raw";
-/// See [`BUCKETS`].
+/// Keeps one sibling of a key, and drops the others.
 pub const KEEP: &str = "/data/{bucket}/keep";
-/// See [`BUCKETS`].
+/// Deletes a key.
 pub const DELETE: &str = "/data/{bucket}/delete";
 
-/// What stays as it is in an address; everything else is percent-encoded.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
+/// The bytes that are percent-encoded in a URL: all but letters, digits and `-._~`.
+const ENCODED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// Bytes in an address.
+/// Percent-encodes bytes for a URL.
 pub fn escape(bytes: &[u8]) -> String {
-    percent_encode(bytes, PLAIN).to_string()
+    percent_encode(bytes, ENCODED_BYTES).to_string()
 }
 
-/// Where a bucket is shown.
+/// Returns the URL of a bucket's page.
 pub fn bucket_url(bucket: &str) -> String {
-    // The wizard's address is a bucket's name too: written otherwise, it means the bucket.
+    // `/data/new` is the wizard, so the URL of a bucket named `new` has one letter encoded.
     if bucket == "new" {
         "/data/%6eew".to_owned()
     } else {
@@ -100,26 +99,26 @@ pub fn bucket_url(bucket: &str) -> String {
     }
 }
 
-/// Where one key is shown, or something is done with it.
-pub fn key_url(bucket: &str, what: &str, key: &[u8]) -> String {
-    format!("{}/{what}?k={}", bucket_url(bucket), escape(key))
+/// Returns the URL of a key's page, or of an action on the key.
+pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
+    format!("{}/{segment}?k={}", bucket_url(bucket), escape(key))
 }
 
-/// Addresses of a key on its page that do not depend on its values.
-const ADDRESSES_OF_A_KEY: usize = 10;
+/// How often a key's page repeats the key's URL, apart from the links of its values.
+const URLS_PER_KEY: usize = 10;
 
-/// Bytes that the page of a key has for its values and an editor.
+/// Returns the size budget that a key's page has left for its values and an editor.
 pub fn body_bytes(bucket: &str, key: &Key) -> usize {
     PAGE_KEY_BYTES_MAX
-        .saturating_sub(ADDRESSES_OF_A_KEY * key_url(bucket, "delete", key.as_bytes()).len())
+        .saturating_sub(URLS_PER_KEY * key_url(bucket, "delete", key.as_bytes()).len())
 }
 
-/// The bucket in an address.
+/// Extracts the bucket's name from a URL's path.
 pub fn bucket_of(uri: &Uri) -> Result<String, Problem> {
     BUCKET_PARAM.extract(uri)
 }
 
-/// The key in an address's query.
+/// Extracts the key from the parameter `k`.
 pub fn key_of(query: &Query) -> Result<Key, Problem> {
     let bytes = query.bytes("k").unwrap_or_default().to_vec();
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
@@ -139,23 +138,24 @@ pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
     }
 }
 
-/// A time to live as it was typed; none if the field is empty.
+/// Parses a typed time to live. Returns `None` if the field is empty.
 pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
-    (!text.is_empty())
-        .then(|| query::ttl_ms("ttl", text))
-        .transpose()
+    if text.is_empty() {
+        return Ok(None);
+    }
+    query::ttl_ms("ttl", text).map(Some)
 }
 
-/// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands
-/// around it, or is no text. Two keys are never shown alike.
+/// Formats a key for display. Invisible characters, those that affect the text around them, and
+/// invalid UTF-8 are escaped. Different keys never look the same.
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            if letter == '\\' {
+        for character in chunk.valid().chars() {
+            if character == '\\' {
                 text.push_str("\\\\")
             } else {
-                push_seen(&mut text, letter)
+                push_visible(&mut text, character)
             }
         }
         for byte in chunk.invalid() {
@@ -163,7 +163,8 @@ pub fn shown(bytes: &[u8]) -> String {
             let _infallible = write!(text, "\\x{byte:02x}");
         }
     }
-    // A space at an end is not seen either.
+
+    // A leading or trailing space is invisible too.
     if let Some(rest) = text.strip_prefix(' ') {
         text = format!("\\u{{20}}{rest}");
     }
@@ -174,27 +175,30 @@ pub fn shown(bytes: &[u8]) -> String {
     text
 }
 
-/// The beginning of a long key, for lists.
+/// Like [`shown`], but shortens a long key for a list.
 pub fn shown_short(bytes: &[u8]) -> String {
     shown_within(bytes, 120)
 }
 
-/// The same with so many letters.
-pub fn shown_within(bytes: &[u8], letters_max: usize) -> String {
+/// Like [`shown`], but cuts the text after `chars_max` characters.
+pub fn shown_within(bytes: &[u8], chars_max: usize) -> String {
     let whole = shown(bytes);
-    match whole.char_indices().nth(letters_max) {
+    match whole.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", whole.get(..end).unwrap_or_default()),
         None => whole,
     }
 }
 
-/// A letter, or its escape where it is not seen for what it is.
-pub fn push_seen(text: &mut String, letter: char) {
-    if letter == ' ' || !(letter.is_control() || letter.is_whitespace() || is_format(letter)) {
-        text.push(letter);
+/// Appends a character, or its escape sequence if it is invisible or misleading.
+pub fn push_visible(text: &mut String, character: char) {
+    if character == ' '
+        || !(character.is_control() || character.is_whitespace() || is_format_char(character))
+    {
+        text.push(character);
         return;
     }
-    match letter {
+
+    match character {
         '\n' => text.push_str("\\n"),
         '\r' => text.push_str("\\r"),
         '\t' => text.push_str("\\t"),
@@ -204,10 +208,10 @@ pub fn push_seen(text: &mut String, letter: char) {
     }
 }
 
-/// Letters without a shape that change how others are read: direction, joining, tags (Unicode's
-/// Cf).
-fn is_format(letter: char) -> bool {
-    matches!(letter,
+/// Whether this is an invisible character that affects others, such as a mark of direction, a
+/// joiner or a tag (Unicode category Cf).
+fn is_format_char(character: char) -> bool {
+    matches!(character,
         '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{890}'..='\u{891}' | '\u{8e2}'
         | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
         | '\u{fff9}'..='\u{fffb}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}')

@@ -1,4 +1,4 @@
-//! A definition, such as that of a task or a source, as the fields of a form and back.
+//! Converts a definition, such as that of a task or a source, to the fields of a form and back.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ impl Names {
         })
     }
 
-    /// Empty fields are left out.
+    /// Parses a form as a definition. Empty fields are left out.
     pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, Problem> {
         self.edited(form, &Fields::default())
     }

@@ -76,7 +76,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// One of the counts. An estimate keeps only two digits.
+/// Formats one of the counts. An estimate keeps only two significant digits.
 pub fn count(counts: &DeviceCounts, number: u64) -> String {
     if counts.is_exact {
         return units::count(number);
@@ -129,7 +129,7 @@ impl DevicesPage {
         self.query.active_s.unwrap_or(ACTIVE_S)
     }
 
-    /// The choices for how long a device is active, with one that only the URL names.
+    /// The choices for how long a device counts as active, including a custom one from the URL.
     fn periods_s(&self) -> BTreeSet<u32> {
         BTreeSet::from([
             ACTIVE_S,
@@ -164,10 +164,11 @@ impl DevicesPage {
 
 impl DeviceTable<'_> {
     fn link(&self, device: &DeviceRow) -> Option<String> {
-        let fleet = device
-            .fleet
-            .as_ref()
-            .filter(|_| self.page.caller.may(Need::ReadData))?;
+        let fleet = device.fleet.as_ref()?;
+        if !self.page.caller.may(Need::ReadData) {
+            return None;
+        }
+
         Some(format!(
             "/fleets/{fleet}/device?id={}",
             data::escape(device.id.as_bytes())

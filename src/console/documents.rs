@@ -1,5 +1,5 @@
-//! `/documents` and `/routes`: past, present and staged versions on one line, with a diff and an
-//! editor.
+//! `/documents` and `/routes`: the past, current and staged versions of a document in the order of
+//! their times, with a diff and an editor.
 
 use askama::Template;
 use axum::extract::State;
@@ -32,14 +32,14 @@ pub const LIST: &str = "/documents";
 pub const ONE: &str = "/documents/{name}";
 pub const ROUTES: &str = "/routes";
 
-/// A browser sends a byte as up to three.
+/// The largest form. Percent-encoding turns a byte into up to three.
 pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
 const VERSIONS_SHOWN: usize = 12;
 const DIFF_LINES_SHOWN: usize = 400;
 const FIRST_TABLE: &str =
     "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("saved", "The version is saved."),
     (
         "replaced",
@@ -65,7 +65,7 @@ struct Editor {
 
 #[derive(Template)]
 #[template(path = "documents/list.html")]
-struct List {
+struct DocumentListPage {
     page: Page,
     documents: Vec<DocumentView>,
     editor: Editor,
@@ -73,20 +73,20 @@ struct List {
 
 #[derive(Template)]
 #[template(path = "documents/one.html")]
-struct One {
+struct DocumentPage {
     page: Page,
     url: String,
     done: &'static str,
     is_routes: bool,
     may_change: bool,
-    /// In the order of their times.
+    /// The listed versions, in the order in which they take effect.
     line: Vec<VersionView>,
-    /// The highest version that the line leaves out.
+    /// The highest older version that the list leaves out.
     older: Option<u64>,
     chosen: Option<VersionView>,
     staged: Vec<VersionView>,
     based_on: u64,
-    /// Each line with its class.
+    /// The lines of the diff, each with its CSS class.
     diff: Vec<(&'static str, String)>,
     is_diff_cut: bool,
     is_text: bool,
@@ -191,7 +191,7 @@ fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<Terms, Probl
     Ok(Terms { from_ms, based_on })
 }
 
-fn see_version(name: &str, (number, is_new): (u64, bool)) -> Response {
+fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
     page::see_other(&format!(
         "{}?v={number}&done={}",
         url_of(name),
@@ -204,7 +204,7 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     documents.retain(|document| document.name != routes::NAME);
 
     let page = Page::new(&node, &visit, Section::Data, "Documents");
-    std::future::ready(page::render(&List {
+    std::future::ready(page::render(&DocumentListPage {
         page,
         documents,
         editor: Editor::default(),
@@ -212,7 +212,7 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     .await
 }
 
-pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").trim();
     match Editor::of(&form, name)
         .save(&node, &visit, terms(&node, &form, Some(0))?)
@@ -221,11 +221,11 @@ pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
             Err(form::name_is_taken("document", name).into())
         }
-        saved => Ok(see_version(name, saved?)),
+        saved => Ok(redirect_to_version(name, saved?)),
     }
 }
 
-impl One {
+impl DocumentPage {
     async fn of(
         node: &Node,
         visit: &Visit,
@@ -233,7 +233,7 @@ impl One {
         chosen: Option<u64>,
     ) -> Result<Self, NodeError> {
         let is_routes = name == routes::NAME;
-        let mut one = Self {
+        let mut document_page = Self {
             page: Page::new(
                 node,
                 visit,
@@ -260,6 +260,7 @@ impl One {
             trial: Default::default(),
             rules: Rules::default(),
         };
+
         if is_routes
             && !node
                 .control
@@ -269,14 +270,15 @@ impl One {
                 .all
                 .contains_key(name)
         {
-            FIRST_TABLE.clone_into(&mut one.editor.text);
+            FIRST_TABLE.clone_into(&mut document_page.editor.text);
         } else {
-            one.read(node, visit, name, chosen).await?;
+            document_page.read(node, visit, name, chosen).await?;
         }
-        Ok(one)
+        Ok(document_page)
     }
 
-    /// The form of one rule changes the table in force, so it stands beside no other version.
+    /// Whether to show the form for one rule. It changes the table in force, so other versions do
+    /// not have it.
     fn has_rule_form(&self) -> bool {
         self.may_change
             && self
@@ -311,7 +313,8 @@ impl One {
         let DocumentView {
             current, staged, ..
         } = documents.view(caller, name).await?;
-        // The numbers may have gaps.
+
+        // Version numbers may have gaps, so the previous version must be looked up.
         let latest_before = async |before| {
             let page = documents.versions(caller, name, before, 1).await?;
             Ok::<_, NodeError>(page.versions.first().map(|it| it.version))
@@ -331,6 +334,7 @@ impl One {
         } else {
             None
         };
+
         self.line = page.versions;
         self.line.extend(
             current
@@ -338,17 +342,20 @@ impl One {
                 .chain(staged.iter().take(VERSIONS_SHOWN))
                 .cloned(),
         );
-        sort::by_key(&mut self.line, |it| {
-            (parse_time("from", &it.from).unwrap_or(0), it.version)
+        sort::by_key(&mut self.line, |entry| {
+            (parse_time("from", &entry.from).unwrap_or(0), entry.version)
         });
         self.line.dedup();
         self.chosen = self.line.iter().find(|it| it.version == number).cloned();
+
         let latest_staged = staged.iter().map(|it| it.version).max();
-        // The higher one changes with each new version, so two editors do not overwrite each other.
+        // The higher of the staged and the current version changes with each save, so two editors
+        // do not overwrite each other.
         self.based_on = latest_staged
             .max(current.filter(|it| !it.removes).map(|it| it.version))
             .unwrap_or(0);
         self.staged = staged;
+
         if let Some(content) = documents.version(caller, name, number).await?.content {
             let text = String::from_utf8(documents.body(&content).await?.0.to_vec())
                 .ok()
@@ -375,21 +382,23 @@ impl One {
                 ..Editor::default()
             };
         }
+
         let diff = if number > 1 {
             documents.diff(caller, name, None, Some(number)).await?
         } else {
             String::new()
         };
-        let class = |line: &str| {
-            [('+', "added"), ('-', "removed"), ('@', "muted")]
-                .into_iter()
-                .find(|(sign, _)| line.starts_with(*sign))
+        let class = |line: &str| match line.chars().next() {
+            Some('+') => "added",
+            Some('-') => "removed",
+            Some('@') => "muted",
+            _ => "",
         };
         let mut lines = diff
             .lines()
             .skip(2)
             .filter(|line| !line.starts_with('\\'))
-            .map(|line| (class(line).map_or("", |(_, class)| class), line.to_owned()));
+            .map(|line| (class(line), line.to_owned()));
         self.diff = lines.by_ref().take(DIFF_LINES_SHOWN).collect();
         self.is_diff_cut = lines.next().is_some();
         Ok(())
@@ -399,23 +408,27 @@ impl One {
 /// `GET /documents/{name}` and `GET /routes`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["v", "done", "path", "find", "rule"])?;
-    let mut one = One::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
-    one.done = page::done_of(&query, DONE)?;
-    if let Some(path) = query.text("path")?.filter(|_| one.is_routes) {
-        one.trial = (path.to_owned(), leads_to(&node, path).await?);
+    let mut document_page =
+        DocumentPage::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
+    document_page.done = page::done_of(&query, SUCCESS_MESSAGES)?;
+
+    if let Some(path) = query.text("path")?
+        && document_page.is_routes
+    {
+        document_page.trial = (path.to_owned(), describe_route(&node, path).await?);
     }
     query
         .text("find")?
         .unwrap_or_default()
         .trim()
-        .clone_into(&mut one.rules.find);
+        .clone_into(&mut document_page.rules.find);
     if let Some(path) = query.text("rule")? {
-        one.rules.choose(path)?;
+        document_page.rules.choose(path)?;
     }
-    page::render(&one)
+    page::render(&document_page)
 }
 
-async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
+async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     let Some((version, table)) = node.documents.current_table().await? else {
         return Ok("No table is in force.".to_owned());
     };
@@ -424,6 +437,7 @@ async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
             "No rule of version {version} fits. The device gets 404."
         ));
     };
+
     let target = match rule.target(path) {
         Some(Target::Redirect(url)) => format!("redirects to {url}"),
         Some(Target::Value { bucket, key }) => {
@@ -444,6 +458,7 @@ async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name_of(&uri)?;
     let based_on = form.text("based_on").parse().ok();
+
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;
         return Ok(page::see_other(&format!(
@@ -451,6 +466,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             url_of(&name)
         )));
     }
+
     if form.text("remove") == "yes" {
         node.documents
             .put(
@@ -465,6 +481,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             .await?;
         return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
     }
+
     if name == routes::NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &visit, &form)).await;
     }
@@ -475,9 +492,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         editor.restore_line_ends(&node, &visit, shown).await?;
     }
 
-    let replaced = form
-        .number::<u64>("replaces")?
-        .filter(|_| !form.has("keep"));
+    let replaces = form.number::<u64>("replaces")?;
+    let replaced = if form.has("keep") { None } else { replaces };
     if let Some(replaced) = replaced {
         let staged = node.documents.view(&visit.caller, &name).await?.staged;
         if staged.iter().all(|it| it.version != replaced) {
@@ -504,8 +520,9 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .save(&node, &visit, terms(&node, &form, based_on)?)
         .await?;
     let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
-        return Ok(see_version(&name, (number, is_new)));
+        return Ok(redirect_to_version(&name, (number, is_new)));
     };
+
     node.documents
         .cancel(&visit.caller, &name, replaced)
         .await
@@ -552,5 +569,5 @@ async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
             },
         )
         .await?;
-    Ok(see_version(routes::NAME, saved))
+    Ok(redirect_to_version(routes::NAME, saved))
 }

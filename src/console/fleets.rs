@@ -4,7 +4,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::fleets::devices::{Choice, Devices, Place};
+use crate::fleets::devices::{Devices, IdPattern, PresenceFilter};
 use crate::form;
 use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
@@ -30,7 +30,7 @@ pub const DEVICE: &str = "/fleets/{name}/device";
 pub const REMOVE: &str = "/fleets/{name}/remove";
 const DEVICES_SHOWN: usize = 10;
 const BLOCKED_SHOWN: usize = 100;
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "create",
         "The fleet is created. Its devices can connect now.",
@@ -43,22 +43,23 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "fleets/page.html")]
-struct Fleets {
+struct FleetsPage {
     page: Page,
     all: Vec<FleetView>,
-    /// None on the list.
+    /// The selected fleet, or `None` on the list of all fleets.
     fleet: Option<FleetView>,
-    /// A page of its blocked ids, and whether more follow.
+    /// A page of the fleet's blocked ids, and whether more follow.
     blocked: (Vec<String>, bool),
-    choice: Choice,
-    /// None without presence. An error leaves the rest of the page usable.
+    choice: PresenceFilter,
+    /// The devices that presence knows, or `None` if the fleet does not use presence. An error
+    /// leaves the rest of the page usable.
     devices: Option<Result<Devices, NodeError>>,
-    /// The first of its devices.
+    /// The first page of the fleet's devices.
     contacts: Option<DeviceList>,
     done: &'static str,
 }
 
-impl Fleets {
+impl FleetsPage {
     async fn of(
         node: &Node,
         visit: &Visit,
@@ -83,7 +84,7 @@ impl Fleets {
             all: node.fleets.views(),
             fleet,
             blocked,
-            choice: Choice::default(),
+            choice: PresenceFilter::default(),
             devices: None,
             contacts: None,
             done: "",
@@ -157,26 +158,26 @@ fn document(form: &Form) -> Result<Document, Problem> {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Fleets {
-        done: page::done(&uri, DONE)?,
-        ..Fleets::of(&node, &visit, None, "").await?
+    page::render(&FleetsPage {
+        done: page::done(&uri, SUCCESS_MESSAGES)?,
+        ..FleetsPage::of(&node, &visit, None, "").await?
     })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
-    let shown = Fleets::of(
+    let fleet_page = FleetsPage::of(
         &node,
         &visit,
         Some(&name),
         query.text("after")?.unwrap_or_default(),
     )
     .await?;
-    let choice = Choice::of(&query)?;
+    let choice = PresenceFilter::of(&query)?;
 
     let buckets = node.presence.bucket_names();
-    let places = Place::all_of(
+    let patterns = IdPattern::all_of(
         &node
             .control
             .state()
@@ -184,7 +185,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             .map_err(NodeError::from)?
             .definition,
     );
-    let uses_presence = places.iter().any(|place| buckets.contains(&place.bucket));
+    let uses_presence = patterns
+        .iter()
+        .any(|pattern| buckets.contains(&pattern.bucket));
     let devices = if uses_presence {
         Some(Box::pin(Devices::of(&node, &name, &choice)).await)
     } else {
@@ -197,12 +200,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         ..DeviceQuery::default()
     };
     let contacts = Some(Box::pin(node.devices.list(&first)).await?);
-    page::render(&Fleets {
-        done: page::done_of(&query, DONE)?,
+    page::render(&FleetsPage {
+        done: page::done_of(&query, SUCCESS_MESSAGES)?,
         choice,
         devices,
         contacts,
-        ..shown
+        ..fleet_page
     })
 }
 
@@ -221,7 +224,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
-    let edited = Fleets::of(&node, &visit, Some(&name), "")
+    let edited = FleetsPage::of(&node, &visit, Some(&name), "")
         .await?
         .edited(&form)?;
 
@@ -236,7 +239,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     Ok(page::see_other(&format!("{LIST}?done=remove")))
 }
 
-/// `POST /fleets/{name}/device`: blocks it, or lets it in again.
+/// `POST /fleets/{name}/device`: blocks or unblocks a device, or removes it from the list.
 pub async fn change_device(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let id = form.text("id");

@@ -20,19 +20,19 @@ const ROWS_SHOWN_MAX: usize = 300;
 struct LogPage {
     page: Page,
     search: String,
-    rows: Vec<Row>,
+    rows: Vec<LogRow>,
     is_cut: bool,
     unanswered: Vec<Unanswered>,
 }
 
-struct Row {
+struct LogRow {
     newest: Line,
     oldest_at: String,
     count: usize,
     machines: BTreeSet<String>,
 }
 
-impl Row {
+impl LogRow {
     /// The style and the icon of the level.
     fn style(&self) -> (&'static str, &'static str) {
         match self.newest.level.as_str() {
@@ -72,8 +72,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// Merges equal warnings and errors of one version. Other lines stay apart, because their order is
 /// what they show.
-fn group(newest_first: impl Iterator<Item = Line>) -> Vec<Row> {
-    let mut rows: Vec<Row> = Vec::new();
+fn group(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
+    let mut rows: Vec<LogRow> = Vec::new();
     let mut positions = HashMap::new();
 
     for line in newest_first {
@@ -90,7 +90,7 @@ fn group(newest_first: impl Iterator<Item = Line>) -> Vec<Row> {
             row.oldest_at = line.at;
             row.machines.insert(line.machine);
         } else {
-            rows.push(Row {
+            rows.push(LogRow {
                 oldest_at: line.at.clone(),
                 count: 1,
                 machines: [line.machine.clone()].into(),

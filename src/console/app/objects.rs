@@ -120,25 +120,26 @@ impl ObjectsPage {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let mut shown = ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
-    let found = match shown.form.text("id") {
-        "" => shown.add_list(&node).await,
+    let mut objects_page =
+        ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
+    let found = match objects_page.form.text("id") {
+        "" => objects_page.add_list(&node).await,
         id => node
             .objects
-            .view(&visit.caller, shown.form.text("class"), id)
+            .view(&visit.caller, objects_page.form.text("class"), id)
             .await
-            .map(|it| shown.object = Some(it)),
+            .map(|it| objects_page.object = Some(it)),
     };
 
     // The page stays usable, because a call creates a missing object.
     let Err(problem) = found.map_err(Problem::from) else {
-        return page::render(&shown);
+        return page::render(&objects_page);
     };
     page::render_refused(
         &problem,
         &ObjectsPage {
             failure: Some(advice::of_problem(&problem)),
-            ..shown
+            ..objects_page
         },
     )
 }
@@ -157,12 +158,12 @@ pub async fn call(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
 
     // Ignore a failed lookup, because the call may have removed the object.
     let object = node.objects.view(&visit.caller, &class, &id).await.ok();
-    let shown = ObjectsPage {
+    let objects_page = ObjectsPage {
         object,
         result: Some(result),
         ..ObjectsPage::new(&node, &visit, form)
     };
-    page::render_at(link(&class, &id), &shown)
+    page::render_at(link(&class, &id), &objects_page)
 }
 
 fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {

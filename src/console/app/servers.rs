@@ -54,7 +54,9 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         .as_ref()
         .zip(old.as_ref())
         .is_some_and(|(it, old)| it.eq_ignore_ascii_case(&old.header));
-    if let Some(old) = old.filter(|_| secret.is_none()) {
+    if let Some(old) = old
+        && secret.is_none()
+    {
         if url == old.url && has_same_header {
             return Ok(false);
         }
@@ -71,8 +73,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
 
     // The API takes a header only together with a secret. It still refuses a newly typed one, whose
     // secret is missing.
-    let header = header.filter(|it| {
-        secret.is_some() || !(has_same_header || it.eq_ignore_ascii_case("authorization"))
+    let header = header.filter(|header| {
+        secret.is_some() || !(has_same_header || header.eq_ignore_ascii_case("authorization"))
     });
     let address = Address {
         url,

@@ -1,4 +1,4 @@
-//! The axes of a chart: round figures and round times, few enough for a phone.
+//! The axes of a chart. Their values and times are round, and few enough for a phone.
 
 use crate::chart::Unit;
 use ringfort_base::time;
@@ -7,7 +7,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Distances between times that divide the next larger unit.
+/// The possible distances between ticks, as a unit and its multiples. Each divides the next larger
+/// unit.
 const STEPS: [(u64, &[u64]); 3] = [
     (1000, &[1, 2, 5, 10, 15, 30]),
     (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]),
@@ -19,25 +20,26 @@ const STEPS_MAX: u8 = 4;
 /// A time on the horizontal axis.
 pub struct Tick {
     pub at_ms: u64,
-    /// How far from the left it is.
+    /// The distance from the left edge, in percent of the width.
     pub percent: String,
-    /// In UTC.
+    /// The label, in UTC.
     pub text: String,
-    /// How script writes it in the visitor's zone: `second`, `minute` or `day`.
+    /// The format in which the browser's script shows the local time: `second`, `minute` or `day`.
     pub form: &'static str,
     /// False near the left edge, where its text would reach into the other axis on a phone.
     pub has_room: bool,
 }
 
-/// At least three figures at equal distances, from one at or above `highest` down to 0.
+/// Returns at least three evenly spaced values, from one at or above `highest` down to 0.
 pub(super) fn levels(unit: Unit, highest: f64) -> Vec<f64> {
-    let least = highest / f64::from(STEPS_MAX);
-    // Smaller steps would be rounded to the same words.
+    let step_min = highest / f64::from(STEPS_MAX);
+    // Smaller steps would be rounded to equal labels.
     let step = match unit {
-        Unit::Bytes => least.max(1.0).log2().ceil().exp2(),
-        Unit::PerSecond => round_up(least.max(0.5)),
-        Unit::Microseconds | Unit::Count => round_up(least.max(1.0)),
+        Unit::Bytes => step_min.max(1.0).log2().ceil().exp2(),
+        Unit::PerSecond => round_up(step_min.max(0.5)),
+        Unit::Microseconds | Unit::Count => round_up(step_min.max(1.0)),
     };
+
     let steps = (2..STEPS_MAX)
         .find(|steps| f64::from(*steps) * step >= highest)
         .unwrap_or(STEPS_MAX);
@@ -58,14 +60,15 @@ fn round_up(value: f64) -> f64 {
 }
 
 pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
-    let least_ms = span_ms / u64::from(STEPS_MAX);
+    let step_ms_min = span_ms / u64::from(STEPS_MAX);
     let mut steps = STEPS
         .into_iter()
         .flat_map(|(unit_ms, counts)| counts.iter().map(move |count| count * unit_ms));
     let step_ms = steps
-        .find(|step_ms| *step_ms >= least_ms)
-        .unwrap_or(least_ms.next_multiple_of(DAY_MS));
-    let (form, letters) = match step_ms {
+        .find(|step_ms| *step_ms >= step_ms_min)
+        .unwrap_or(step_ms_min.next_multiple_of(DAY_MS));
+
+    let (form, label_range) = match step_ms {
         ..MINUTE_MS => ("second", 11..19),
         MINUTE_MS..DAY_MS => ("minute", 11..16),
         DAY_MS.. => ("day", 5..10),
@@ -77,12 +80,13 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
             (at_ms - begin_ms) as f64 * 100.0 / span_ms.max(1) as f64
         ),
         text: time::rfc3339(at_ms)
-            .get(letters.clone())
+            .get(label_range.clone())
             .unwrap_or_default()
             .to_owned(),
         form,
         has_room: (at_ms - begin_ms) * 7 > span_ms,
     };
+
     (begin_ms.div_ceil(step_ms)..=(begin_ms + span_ms) / step_ms)
         .map(|step| tick(step * step_ms))
         .collect()

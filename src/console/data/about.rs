@@ -1,5 +1,5 @@
-//! `/data/{bucket}/about`: a bucket's definition in words and as a form, import and export, and its
-//! removal.
+//! `/data/{bucket}/about`: describes and edits a bucket's definition, and has the forms to import,
+//! export and remove the bucket.
 
 use askama::Template;
 use axum::extract::State;
@@ -30,30 +30,30 @@ const FIELDS: Names = Names {
 };
 #[derive(Template)]
 #[template(path = "data/about.html")]
-struct About {
+struct AboutPage {
     page: Page,
     bucket: String,
     url: String,
     kind: &'static str,
     numbers: [u8; 3],
-    life: Option<String>,
+    ttl: Option<String>,
     promise: Promise,
-    /// The header of its last CSV import.
+    /// The header of the bucket's last CSV import.
     columns: Vec<String>,
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
     done: &'static str,
-    /// Only for a bucket that is partitioned by prefix.
+    /// The largest partition, only for a bucket that is partitioned by prefix.
     largest: Option<Largest>,
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
-    /// The app declares it, so it cannot be removed.
+    /// The app declares the bucket, so it cannot be removed.
     is_declared: bool,
     flow: Flow,
     holds_files: bool,
     fields: Fields,
-    /// Its quorums are majorities, and its values never expire.
+    /// The bucket's quorums are majorities, and its values never expire.
     is_strong: bool,
 }
 
@@ -69,12 +69,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answe
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
     let stored = json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
-    page::render(&About {
+    page::render(&AboutPage {
         page: Page::new(&node, &visit, Section::Data, bucket),
         url: data::bucket_url(bucket),
-        kind: promise::kind_words(definition.kind),
+        kind: promise::describe_kind(definition.kind),
         numbers: [definition.n, definition.r, definition.w],
-        life: promise::life(definition.ttl_ms),
+        ttl: promise::describe_ttl(definition.ttl_ms),
         promise: promise::of(definition),
         columns: view.columns.clone(),
         strong_fields: node
@@ -103,7 +103,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answe
 }
 
 #[derive(Deserialize)]
-struct Change {
+struct BucketChange {
     n: Option<u8>,
     r: Option<u8>,
     w: Option<u8>,
@@ -115,7 +115,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     // A change must not create a bucket that somebody has just removed.
     node.control.find_bucket(&bucket).await?;
 
-    let Change { n, r, w, ttl } = FIELDS.document(&form)?;
+    let BucketChange { n, r, w, ttl } = FIELDS.document(&form)?;
     let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
     let options = BucketOptions {
         n,
@@ -133,7 +133,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     )))
 }
 
-/// `POST /data/{bucket}/remove`: the bucket and all its data, where its name was typed.
+/// `POST /data/{bucket}/remove`: removes the bucket and all its data, if the user has typed its
+/// name.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     form.confirm("name", "bucket", &bucket)?;

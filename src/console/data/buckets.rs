@@ -1,4 +1,4 @@
-//! `/data`: all buckets, with how much is in each.
+//! `/data`: lists all buckets with their sizes.
 
 use askama::Template;
 use axum::extract::State;
@@ -18,21 +18,21 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 
 #[derive(Template)]
 #[template(path = "data/buckets.html")]
-struct Buckets {
+struct BucketsPage {
     page: Page,
-    rows: Vec<Row>,
+    rows: Vec<BucketRow>,
     total: u64,
-    /// Where the next ones are.
+    /// The URL of the next page.
     next: Option<String>,
-    /// Whether these are not the first.
+    /// Whether this is not the first page.
     later: bool,
-    /// The name of one that was just removed.
+    /// The name of a bucket that was just removed.
     removed: Option<String>,
-    /// Not everything was counted yet.
+    /// Whether the sizes are still incomplete.
     is_counting: bool,
 }
 
-struct Row {
+struct BucketRow {
     name: String,
     url: String,
     size: BucketSize,
@@ -43,9 +43,9 @@ struct Row {
     weak: bool,
 }
 
-impl Row {
-    fn kind_words(&self) -> &'static str {
-        promise::kind_words(self.kind)
+impl BucketRow {
+    fn describe_kind(&self) -> &'static str {
+        promise::describe_kind(self.kind)
     }
 }
 
@@ -55,16 +55,18 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let removed = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
     let activity = node.activities.recent(Range::Fine).await;
-    let behind = buckets
+
+    let remaining = buckets
         .iter()
         .filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
-    let mut rows: Vec<Row> = behind
+    let mut rows: Vec<BucketRow> = remaining
         .take(PAGE_ROWS_MAX + 1)
         .map(|(name, bucket)| row(&node, name, bucket, &activity))
         .collect();
-    let more = rows.len() > PAGE_ROWS_MAX;
+    let has_more = rows.len() > PAGE_ROWS_MAX;
     rows.truncate(PAGE_ROWS_MAX);
-    let last = rows.last().filter(|_| more);
+
+    let last = if has_more { rows.last() } else { None };
     let next = last.map(|last| {
         format!(
             "{}?after={}",
@@ -72,10 +74,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             data::escape(last.name.as_bytes())
         )
     });
+
     let page = Page::new(&node, &visit, Section::Data, "Data");
     let total = buckets.len() as u64;
     let is_counting = activity.uncounted > 0;
-    page::render(&Buckets {
+    page::render(&BucketsPage {
         page,
         rows,
         total,
@@ -86,16 +89,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> Row {
+fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> BucketRow {
     let definition = &bucket.definition;
     let promise = promise::of(definition);
-    Row {
+    BucketRow {
         name: name.to_owned(),
         url: data::bucket_url(name),
         size: activity.sizes.get(&bucket.id).copied().unwrap_or_default(),
         kind: definition.kind,
         flow: Flow::of(node, name),
-        ttl: promise::life(definition.ttl_ms),
+        ttl: promise::describe_ttl(definition.ttl_ms),
         copies: definition.n,
         weak: promise.weak,
     }

@@ -28,7 +28,7 @@ pub enum Test {
 }
 
 pub struct Condition {
-    /// Empty while it is not in use.
+    /// The column to test, or empty if the condition is unused.
     pub column: String,
     pub test: Test,
     pub text: String,
@@ -57,7 +57,7 @@ impl Test {
 }
 
 impl Condition {
-    /// One for each of [`PARAMETERS`].
+    /// Parses one condition for each entry of [`PARAMETERS`].
     pub fn all_of(query: &Query) -> Result<Vec<Self>, Problem> {
         PARAMETERS
             .into_iter()
@@ -75,6 +75,7 @@ impl Condition {
                 format!("`{test}` is not a comparison of this page"),
             )
         };
+
         Ok(Self {
             column: column.to_owned(),
             test: Test::ALL
@@ -92,22 +93,29 @@ impl Condition {
         !self.column.is_empty()
     }
 
-    /// As a further part of an address.
+    /// Returns the condition's parameters to append to a query string, or nothing if it is unused.
     pub fn in_query(&self) -> String {
+        if !self.is_used() {
+            return String::new();
+        }
+
         let pairs = self.parameters.into_iter().zip([
             self.column.as_str(),
             self.test.name(),
             self.text.as_str(),
         ]);
-        let pairs = pairs.filter(|_| self.is_used());
+
         pairs
             .flat_map(|(name, value)| [format!("&{name}="), data::escape(value.as_bytes())])
             .collect()
     }
 
     pub fn holds(&self, object: &Object) -> bool {
+        if !self.is_used() {
+            return true;
+        }
+
         match self.test {
-            _ if !self.is_used() => true,
             Test::Contains => find::contains(object, &self.path, &Phrase::new(&self.text)),
             Test::Is => self.any(object, Ordering::is_eq),
             Test::IsNot => !self.any(object, Ordering::is_eq),
@@ -117,9 +125,9 @@ impl Condition {
     }
 
     /// As in an index, any sibling and any element of a list may match.
-    fn any(&self, object: &Object, fits: fn(Ordering) -> bool) -> bool {
+    fn any(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
-        let matches = |json: &str| self.compare(json).is_some_and(fits);
+        let matches = |json: &str| self.compare(json).is_some_and(accepts);
         let mut fields = object
             .siblings
             .iter()

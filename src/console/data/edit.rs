@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 
 use crate::data::fields::Field;
 use crate::data::flow::Flow;
-use crate::data::preview::{Verbatim, View};
+use crate::data::preview::{PreviewMode, Verbatim};
 use crate::data::value::KeyPage;
 use crate::data::value::{Base, KeyQuery};
 use crate::data::{fields, preview, register};
@@ -32,48 +32,52 @@ use ringfort_proto::kv::object::{Action, Content};
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
-/// Bytes of a text that can be edited in a page; larger ones are changed in an editor and put.
+/// The largest text that the page edits. A larger one must be edited elsewhere and written again.
 const EDIT_BYTES_MAX: usize = 24 * 1024;
 
-/// Bytes of a form: a largest value and a longest key with every byte escaped, and the small
+/// The largest form: the largest value and the longest key with every byte escaped, and the small
 /// fields.
 pub const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
 
-/// The types that a value gets where its writer names none.
+/// The inferred content type of a value that parses as JSON.
 const JSON: &str = "application/json";
-/// See [`JSON`].
+/// The inferred content type of any other value.
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// A form for one value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Editor {
     pub action: String,
-    /// Where it is left to.
+    /// The URL that the link to cancel leads to.
     pub cancel: String,
-    /// Of a new key, as typed; none where the key is known.
+    /// The typed name of a new key, or `None` if the URL names the key.
     pub key: Option<String>,
     pub text: String,
     pub content_type: String,
-    /// Lifetime from the saving on, as typed; empty for what the bucket says.
+    /// The typed time to live, counted from the save. If it is empty, the bucket's default applies.
     pub ttl: String,
-    /// The rounded lifetime that the form began with. If it comes back, the value keeps its expiry.
+    /// The rounded time to live that the form opened with. If `ttl` still equals it, the value
+    /// keeps its expiry.
     pub ttl_shown: String,
-    /// Whether an empty content type means: JSON or text, as the value is.
+    /// Whether an empty content type is inferred from the text, as JSON or plain text.
     pub infers: bool,
-    /// Whether its lines end as on Windows, which a browser does not keep by itself.
+    /// Whether the lines end in CR LF. Browsers send all line ends that way, so the form remembers
+    /// it.
     pub crlf: bool,
-    /// Whether it replaces several values.
+    /// Whether a save replaces several siblings.
     pub merges: bool,
-    /// Why the text does not begin with what is stored.
+    /// Why the editor opens empty although a value is stored.
     pub hint: Option<&'static str>,
-    /// What the change is based on.
+    /// The version of the key that the change is based on.
     pub base: Base,
-    /// The members of a flat JSON object, to be edited each; none: the text is.
+    /// The members of a flat JSON object, each with its own input. If this is empty, `text` is
+    /// edited.
     pub fields: Vec<Field>,
 }
 
-/// What is left of a lifetime as somebody would type it: two digits of its unit are exact enough.
-fn rounded(seconds: u64) -> String {
+/// Formats a remaining time to live as a user would type it, in the largest unit that leaves two
+/// digits.
+fn format_ttl(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let fits = units.into_iter().find(|(unit, _)| seconds >= 10 * unit);
     fits.map_or_else(
@@ -83,7 +87,7 @@ fn rounded(seconds: u64) -> String {
 }
 
 impl Editor {
-    /// The same with the whole text instead of its fields.
+    /// Switches the editor from separate fields to the whole text.
     #[must_use]
     pub fn as_text(self) -> Self {
         Self {
@@ -92,19 +96,21 @@ impl Editor {
         }
     }
 
-    /// An editor of one of a key's values, or of a first one where there is none.
+    /// Returns an editor for sibling `number` of a key, or an empty one if there is no such
+    /// sibling.
     pub fn of(bucket: &str, key: &Key, value: Option<&Value>, number: usize) -> Self {
         let url = data::key_url(bucket, "key", key.as_bytes());
         let live = value.and_then(|value| {
             let sibling = value.object.live(value.now_ms).nth(number)?;
-            let left = sibling
+            let left_s = sibling
                 .expires_ms
                 .map(|at| at.saturating_sub(value.now_ms) / 1000);
             sibling
                 .live(value.now_ms)
-                .map(|(content_type, body)| (content_type, body, left))
+                .map(|(content_type, body)| (content_type, body, left_s))
         });
-        let several = value.is_some_and(|value| value.object.live(value.now_ms).count() > 1);
+        let has_siblings = value.is_some_and(|value| value.object.live(value.now_ms).count() > 1);
+
         let empty = Self {
             cancel: if live.is_some() {
                 url.clone()
@@ -119,26 +125,28 @@ impl Editor {
             ttl_shown: String::new(),
             infers: true,
             crlf: false,
-            merges: several,
+            merges: has_siblings,
             hint: None,
             base: Base::of(value),
             fields: Vec::new(),
         };
-        let Some((content_type, body, left)) = live else {
+
+        let Some((content_type, body, left_s)) = live else {
             return empty;
         };
-        let ttl = left.map(rounded).unwrap_or_default();
+        let ttl = left_s.map(format_ttl).unwrap_or_default();
         let empty = Self {
             ttl_shown: ttl.clone(),
             ttl,
             ..empty
         };
+
         match editable(
             &body.0,
             EDIT_BYTES_MAX.min(data::body_bytes(bucket, key) / 3),
         ) {
             Ok((text, crlf)) => {
-                let fields = if several {
+                let fields = if has_siblings {
                     Vec::new()
                 } else {
                     fields::of(&text)
@@ -159,7 +167,7 @@ impl Editor {
         }
     }
 
-    fn typed(form: &Form, action: String, cancel: String) -> Self {
+    fn from_form(form: &Form, action: String, cancel: String) -> Self {
         Self {
             action,
             cancel,
@@ -176,7 +184,7 @@ impl Editor {
                 state: form.text("state").to_owned(),
                 context: form.text("context").to_owned(),
             },
-            fields: fields::sent(form),
+            fields: fields::from_form(form),
         }
     }
 
@@ -184,12 +192,16 @@ impl Editor {
     /// value and expiry exactly, so what the user left alone comes from the stored value.
     fn change(
         &self,
-        subject: &Subject,
+        target: &EditedKey,
         value: Option<&Value>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
-        let shown = Self::of(&subject.bucket, &subject.key, value, 0);
+        let shown = Self::of(&target.bucket, &target.key, value, 0);
         // A merge always writes, and a stale form must reach the check for conflicts.
-        let edited = value.filter(|_| !shown.merges && shown.base.state == self.base.state);
+        let edited = if shown.merges || shown.base.state != self.base.state {
+            None
+        } else {
+            value
+        };
         let Some((stored, left_ms)) = edited.and_then(|value| rewrite(value, 0)) else {
             return self.action().map(Some);
         };
@@ -218,7 +230,7 @@ impl Editor {
         Ok(Some((action, ttl_ms)))
     }
 
-    /// What is to be stored, and for how long.
+    /// Validates the form, and returns the write with its time to live.
     fn action(&self) -> Result<(Action, Option<u64>), Problem> {
         if self.content_type.len() > CONTENT_TYPE_BYTES_MAX
             || !self.content_type.bytes().all(|b| (32..127).contains(&b))
@@ -228,6 +240,7 @@ impl Editor {
                 format!("a content type is plain text of {CONTENT_TYPE_BYTES_MAX} bytes at most"),
             ));
         }
+
         let text = match self.fields.as_slice() {
             // A browser sends every line end as CR LF, whatever it was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
@@ -245,13 +258,14 @@ impl Editor {
                 ),
             ));
         }
+
         let content_type = match (
             self.content_type.as_str(),
             serde_json::from_str::<IgnoredAny>(&text),
         ) {
             ("", Ok(_)) if self.infers => JSON,
             ("", Err(_)) if self.infers => TEXT,
-            (given, Err(error)) if preview::says_json(given) => {
+            (given, Err(error)) if preview::is_json_type(given) => {
                 return Err(form::invalid(
                     "value",
                     format!(
@@ -261,6 +275,7 @@ impl Editor {
             }
             (given, Ok(_) | Err(_)) => given,
         };
+
         let ttl_ms = data::ttl_ms(&self.ttl)?;
         let content_type = content_type.to_owned();
         Ok((
@@ -293,24 +308,28 @@ fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
     ))
 }
 
-/// The text of a value that comes back from a browser as it went, and whether its lines end with CR
-/// LF.
+/// Returns a value's text and whether its lines end in CR LF. Fails with a hint for the user if the
+/// value is too long, or if a browser would not send it back unchanged.
 fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
     if bytes.len() > bytes_max {
         return Err(TOO_LONG);
     }
     let text = std::str::from_utf8(bytes).map_err(|_bytes| NO_TEXT)?;
-    let lines = text.matches('\n').count();
-    let ends = text.matches("\r\n").count();
-    let line_ends_survive = text.matches('\r').count() == ends && (ends == 0 || ends == lines);
-    let unseen = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
-    if !line_ends_survive || text.contains(unseen) {
+
+    let line_count = text.matches('\n').count();
+    let crlf_count = text.matches("\r\n").count();
+    let line_ends_survive =
+        text.matches('\r').count() == crlf_count && (crlf_count == 0 || crlf_count == line_count);
+    let is_invisible =
+        |character: char| character.is_control() && !matches!(character, '\n' | '\r' | '\t');
+    if !line_ends_survive || text.contains(is_invisible) {
         return Err(NO_TEXT);
     }
-    if Verbatim::weight(text) > bytes_max {
+
+    if Verbatim::escaped_len(text) > bytes_max {
         return Err(TOO_LONG);
     }
-    Ok((text.to_owned(), ends > 0))
+    Ok((text.to_owned(), crlf_count > 0))
 }
 
 const TOO_LONG: &str = "The stored value is too long to edit here. If you type and save, your text replaces all of it. \
@@ -318,7 +337,7 @@ const TOO_LONG: &str = "The stored value is too long to edit here. If you type a
 
 const NO_TEXT: &str = "The stored value cannot be edited as text. If you type and save, your text replaces all of it.";
 
-/// An editor by itself: for a new key, or while the key cannot be read.
+/// A page with only an editor, for a new key or for one that cannot be read now.
 #[derive(Template)]
 #[template(path = "data/new_key.html")]
 struct EditorPage {
@@ -350,84 +369,84 @@ impl EditorPage {
     }
 }
 
-pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show_new_key(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
-    if register::is_one(&node, &bucket).await?
+    if register::is_register(&node, &bucket).await?
         || data::files::is_file_bucket(&node, &bucket).await?
         || data::queue::is_queue(&node, &bucket).await?
         || Flow::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&url));
     }
+
     let form = Form::default();
     let editor = Editor {
         key: Some(String::new()),
         infers: true,
-        ..Editor::typed(&form, format!("{url}/new"), url)
+        ..Editor::from_form(&form, format!("{url}/new"), url)
     };
     page::render(&EditorPage::new(&node, &visit, &bucket, editor)?)
 }
 
-/// `POST /data/{bucket}/new`: the key is in the form.
-pub async fn make(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+/// `POST /data/{bucket}/new`: creates the key that the form names.
+pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let key = Key::new(form.text("key").into()).map_err(|error| form::invalid("key", error))?;
-    let subject = Subject {
+    let target = EditedKey {
         bucket: data::bucket_of(&uri)?,
         key,
     };
-    let change = Editor::typed(&form, String::new(), String::new()).action()?;
+    let change = Editor::from_form(&form, String::new(), String::new()).action()?;
 
-    // What was deleted before left its context behind; the new value replaces the tombstone.
+    // A deleted key still has a context, which the new value needs to replace the tombstone.
     let before = node
         .keys
-        .get(&subject.bucket, &subject.key, ReadOptions::default())
+        .get(&target.bucket, &target.key, ReadOptions::default())
         .await?;
     let base = Base {
         state: String::new(),
         context: Base::of(before.as_ref()).context,
     };
-    match store(&node, &visit, &subject, change, &base).await {
+    match store(&node, &visit, &target, change, &base).await {
         Err(error) if is_conflict(&error) => Err(form::name_is_taken(
             "key",
-            &data::shown_short(subject.key.as_bytes()),
+            &data::shown_short(target.key.as_bytes()),
         )
         .in_field("key")
         .into()),
-        stored => Ok(stored.map(|()| subject.seen("saved"))?),
+        stored => Ok(stored.map(|()| target.redirect("saved"))?),
     }
 }
 
-/// `POST /data/{bucket}/key`: the key is in the address, as bytes.
+/// `POST /data/{bucket}/key`: saves the editor. The key is in the URL, which can carry any bytes.
 pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
-    let subject = Subject::of(&parts)?;
-    let url = data::key_url(&subject.bucket, "key", subject.key.as_bytes());
-    let editor = Editor::typed(&form, url.clone(), url);
+    let target = EditedKey::of(&parts)?;
+    let url = data::key_url(&target.bucket, "key", target.key.as_bytes());
+    let editor = Editor::from_form(&form, url.clone(), url);
 
     let saved = async {
         let value = node
             .keys
-            .get(&subject.bucket, &subject.key, ReadOptions::default())
+            .get(&target.bucket, &target.key, ReadOptions::default())
             .await?;
-        let Some(change) = editor.change(&subject, value.as_ref())? else {
+        let Some(change) = editor.change(&target, value.as_ref())? else {
             return Ok("same");
         };
-        let stored = store(&node, &visit, &subject, change, &editor.base).await;
+        let stored = store(&node, &visit, &target, change, &editor.base).await;
         stored
             .map(|()| "saved")
             .map_err(|error| explain(error, SAVE_AGAIN))
     };
     match Box::pin(saved).await {
-        Ok(done) => Ok(subject.seen(done)),
-        Err(problem) => {
-            Box::pin(subject.refuse(&node, &visit, &parts, problem, Some(editor))).await
-        }
+        Ok(done) => Ok(target.redirect(done)),
+        Err(problem) => Box::pin(target.refuse(&node, &visit, &parts, problem, Some(editor))).await,
     }
 }
 
-/// `POST /data/{bucket}/keep`: one of several values stays; the context of all replaces the others.
+/// `POST /data/{bucket}/keep`: writes one sibling again with the context of all, which drops the
+/// others.
 pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
-    let subject = Subject::of(&parts)?;
+    let target = EditedKey::of(&parts)?;
     let base = Base {
         state: form.text("state").to_owned(),
         context: form.text("context").to_owned(),
@@ -439,22 +458,29 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
         )
         .into());
     };
+
     let value = node
         .keys
-        .get(&subject.bucket, &subject.key, ReadOptions::default())
+        .get(&target.bucket, &target.key, ReadOptions::default())
         .await?;
-    let now = Base::of(value.as_ref());
+    let current = Base::of(value.as_ref());
     let chosen = value.as_ref().and_then(|value| rewrite(value, number));
-    // Numbers count only within what the person saw.
-    let (Some((action, ttl_ms)), true) = (chosen, base.state == now.state) else {
-        return subject
+    // A sibling's number is valid only for the state that the user saw.
+    let chosen = if base.state == current.state {
+        chosen
+    } else {
+        None
+    };
+    let Some((action, ttl_ms)) = chosen else {
+        return target
             .refuse(&node, &visit, &parts, conflict(""), None)
             .await;
     };
-    match store(&node, &visit, &subject, (action, ttl_ms), &base).await {
-        Ok(()) => Ok(subject.seen("kept")),
+
+    match store(&node, &visit, &target, (action, ttl_ms), &base).await {
+        Ok(()) => Ok(target.redirect("kept")),
         Err(error) => {
-            subject
+            target
                 .refuse(&node, &visit, &parts, explain(error, ""), None)
                 .await
         }
@@ -462,18 +488,19 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
 }
 
 pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
-    let subject = Subject::of(&parts)?;
+    let target = EditedKey::of(&parts)?;
     let base = Base {
         state: form.text("state").to_owned(),
         context: form.text("context").to_owned(),
     };
-    match store(&node, &visit, &subject, (Action::Delete, None), &base).await {
+
+    match store(&node, &visit, &target, (Action::Delete, None), &base).await {
         Ok(()) => Ok(page::see_other(&format!(
             "{}?done=deleted",
-            data::bucket_url(&subject.bucket)
+            data::bucket_url(&target.bucket)
         ))),
         Err(error) => {
-            subject
+            target
                 .refuse(&node, &visit, &parts, explain(error, ""), None)
                 .await
         }
@@ -490,36 +517,37 @@ pub(super) async fn delete_unchanged(
     state: String,
 ) -> Result<(), NodeError> {
     node.control.recheck_access(&visit.caller)?;
-    let now = Base::of(
+    let current = Base::of(
         node.keys
             .get(bucket, key, ReadOptions::default())
             .await?
             .as_ref(),
     );
-    if now.state.is_empty() {
+    if current.state.is_empty() {
         return Ok(());
     }
-    let subject = Subject {
+
+    let target = EditedKey {
         bucket: bucket.to_owned(),
         key: key.clone(),
     };
     store(
         node,
         visit,
-        &subject,
+        &target,
         (Action::Delete, None),
-        &Base { state, ..now },
+        &Base { state, ..current },
     )
     .await
 }
 
-/// What is changed.
-struct Subject {
+/// The key that a request changes.
+struct EditedKey {
     bucket: String,
     key: Key,
 }
 
-impl Subject {
+impl EditedKey {
     fn of(parts: &Parts) -> Result<Self, Problem> {
         Ok(Self {
             bucket: data::bucket_of(&parts.uri)?,
@@ -527,7 +555,7 @@ impl Subject {
         })
     }
 
-    fn seen(&self, done: &str) -> Response {
+    fn redirect(&self, done: &str) -> Response {
         page::see_other(&format!(
             "{}&done={done}",
             data::key_url(&self.bucket, "key", self.key.as_bytes())
@@ -565,7 +593,7 @@ impl Subject {
             origin: host::origin(node, parts),
             bucket: &self.bucket,
             key: &self.key,
-            view: View::Fitting,
+            view: PreviewMode::Formatted,
             from: 0,
             notice: None,
             editor: editor.map(|editor| Editor {
@@ -580,7 +608,7 @@ impl Subject {
 async fn store(
     node: &Node,
     visit: &Visit,
-    subject: &Subject,
+    target: &EditedKey,
     (action, ttl_ms): (Action, Option<u64>),
     base: &Base,
 ) -> Result<(), NodeError> {
@@ -590,26 +618,20 @@ async fn store(
         ttl_ms,
         ..WriteOptions::default()
     };
-    let bucket = &subject.bucket;
-    let key = subject.key.clone();
-    let deletes = matches!(action, Action::Delete);
+    let bucket = &target.bucket;
+    let key = target.key.clone();
+    let change = if matches!(action, Action::Delete) {
+        ManualChange::DeleteValue
+    } else {
+        ManualChange::EditValue
+    };
+
     node.keys
         .put_unchanged(bucket, key, action, base.state.clone(), options)
         .await?;
-    if deletes {
-        node.control
-            .audit_manual_change(
-                &visit.caller,
-                ManualChange::DeleteValue,
-                bucket,
-                &subject.key,
-            )
-            .await;
-    } else {
-        node.control
-            .audit_manual_change(&visit.caller, ManualChange::EditValue, bucket, &subject.key)
-            .await;
-    }
+    node.control
+        .audit_manual_change(&visit.caller, change, bucket, &target.key)
+        .await;
     Ok(())
 }
 
@@ -664,7 +686,7 @@ mod tests {
     #[test]
     fn what_is_typed_is_checked_before_anything_is_written() {
         let action = |form: &str| {
-            Editor::typed(&Form::parse(form).unwrap(), String::new(), String::new()).action()
+            Editor::from_form(&Form::parse(form).unwrap(), String::new(), String::new()).action()
         };
         let stored = |form: &str| match action(form).unwrap().0 {
             Action::Put { body, .. } => body.0,

@@ -1,5 +1,5 @@
-//! A flat JSON object as fields of a form, and back: names, their order, and whether a value is
-//! text stay as they were.
+//! Converts a flat JSON object to the fields of a form and back. The names, their order, and
+//! whether a value is a string are preserved.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,14 +10,14 @@ use serde_json::value::RawValue;
 
 use crate::form::Form;
 
-/// More are edited as text.
+/// An object with more members is edited as text.
 const FIELDS_MAX: usize = 40;
 
 /// One member of the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
     pub name: String,
-    /// Text as it is; anything else as JSON.
+    /// The content of a string, or the JSON of any other value.
     pub value: String,
     pub is_text: bool,
 }
@@ -48,7 +48,8 @@ impl<'de> Deserialize<'de> for Members {
     }
 }
 
-/// The fields of a value; none where it is no flat object, or where a form would change it.
+/// Returns the fields of a value. The list is empty if the value is no flat object, or if a form
+/// would alter it.
 pub fn of(text: &str) -> Vec<Field> {
     let members = serde_json::from_str::<Members>(text)
         .map(|members| members.0)
@@ -57,6 +58,7 @@ pub fn of(text: &str) -> Vec<Field> {
     if members.len() > FIELDS_MAX || names.len() < members.len() {
         return Vec::new();
     }
+
     members
         .iter()
         .map(|(name, value)| field(name, value.get()))
@@ -68,17 +70,18 @@ fn field(name: &str, raw: &str) -> Option<Field> {
     let text = serde_json::from_str::<String>(raw).ok();
     let is_text = text.is_some();
     let value = text.unwrap_or_else(|| raw.to_owned());
+
     let is_flat = is_text || !raw.starts_with(['{', '[']);
-    let fits = |text: &str| !text.contains(char::is_control);
-    (is_flat && fits(&value) && fits(name)).then(|| Field {
+    let fits_input = |text: &str| !text.contains(char::is_control);
+    (is_flat && fits_input(&value) && fits_input(name)).then(|| Field {
         name: name.to_owned(),
         value,
         is_text,
     })
 }
 
-/// The fields that a form sent; none where it has a text instead.
-pub fn sent(form: &Form) -> Vec<Field> {
+/// Returns the fields of a submitted form. The list is empty if the form edits the whole text.
+pub fn from_form(form: &Form) -> Vec<Field> {
     let fields = form
         .all("name")
         .zip(form.all("field"))
@@ -92,10 +95,11 @@ pub fn sent(form: &Form) -> Vec<Field> {
         .collect()
 }
 
-/// The object that these fields are.
+/// Serializes the fields as a JSON object.
 ///
 /// # Errors
-/// A sentence about the first one that is not what it was.
+/// Returns a message about the first non-string field that no longer holds a number, a boolean or
+/// null.
 pub fn join(fields: &[Field]) -> Result<String, String> {
     let quoted = |text: &str| Value::from(text).to_string();
     let member = |field: &Field| {
@@ -107,6 +111,7 @@ pub fn join(fields: &[Field]) -> Result<String, String> {
         if *is_text {
             return Ok(format!("{}:{}", quoted(name), quoted(value)));
         }
+
         let value = value.trim();
         match serde_json::from_str::<Value>(value) {
             Ok(Value::Null | Value::Bool(_) | Value::Number(_)) => {
@@ -129,7 +134,7 @@ pub fn join(fields: &[Field]) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Field, join, of, sent};
+    use super::{Field, from_form, join, of};
     use crate::form::Form;
 
     #[test]
@@ -160,7 +165,7 @@ mod tests {
     fn a_number_that_is_none_any_more_is_named() {
         let form = Form::parse("name=runways&field=12a&kind=json&name=city&field=R%26D&kind=text")
             .unwrap();
-        let mut fields = sent(&form);
+        let mut fields = from_form(&form);
         assert!(
             join(&fields)
                 .unwrap_err()

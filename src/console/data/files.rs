@@ -182,6 +182,7 @@ pub async fn upload(
         .await?
         .receive(upload.file())
         .await?;
+
     node.file_changes
         .record(&visit.caller, &file, old, Some(&version))
         .await;
@@ -210,6 +211,7 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             "the file has changed since this page was loaded; nothing was deleted",
         )
     })?;
+
     node.control
         .audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key)
         .await;

@@ -1,5 +1,5 @@
-//! Filters the table of keys by a column: through its index where that finds something, else by
-//! reading values for a while.
+//! Filters the table of keys by a column. It uses the column's index if that finds something, and
+//! otherwise scans values for a limited time.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use serde_json::Value;
 
-/// In place of a column.
+/// The column name that searches all columns.
 pub const ANY: &str = "*";
 /// A page whose further conditions reject most hits of the index ends after this long.
-const SIFTING_TIME_MAX: Duration = Duration::from_secs(2);
+const FILTERING_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 64;
 /// Values that are read to find the columns of a bucket that no table was imported into.
-const SAMPLE: usize = 10;
+const SAMPLE_VALUES: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
@@ -44,7 +44,8 @@ impl Column {
     }
 }
 
-/// Those of the bucket's imports, or else of its first values, and those with an index.
+/// Returns the searchable columns: those of the bucket's imports or else of its first values, and
+/// those that have an index.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
     let Bucket {
         id, columns: names, ..
@@ -54,6 +55,7 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
         .take(COLUMNS_MAX)
         .map(|name| Column::of(&[name]))
         .collect();
+
     if all.is_empty() {
         let range = Range {
             prefix: Vec::new(),
@@ -63,12 +65,13 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
         // These are only suggestions, and the page of indexes must open without a quorum too.
         if let Ok(found) = node
             .keys
-            .list_between(bucket, range, Bounds::default(), SAMPLE, true)
+            .list_between(bucket, range, Bounds::default(), SAMPLE_VALUES, true)
             .await
         {
             all = table::columns(&listing::entries(&found), None).0;
         }
     }
+
     all.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
     for path in node
         .control
@@ -86,17 +89,17 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
     Ok(all)
 }
 
-/// What was typed.
+/// The search that the user has entered.
 #[derive(Clone, Copy)]
 pub struct Filter<'f> {
     pub bucket: &'f str,
-    /// None: any column.
+    /// The path of the column to search, or `None` for any column.
     pub path: Option<&'f [String]>,
     pub text: &'f str,
-    /// Of the keys that a scan reads.
+    /// The prefix of the keys that a scan reads.
     pub prefix: &'f [u8],
     pub conditions: &'f [Condition],
-    /// Where the page before ended: a key if it scanned, else a position of the index.
+    /// Where the previous page ended: a key after a scan, and otherwise a position in the index.
     pub after: Option<&'f [u8]>,
     pub scans: bool,
 }
@@ -107,7 +110,7 @@ pub enum Method {
         name: String,
         of_type: Type,
     },
-    /// With the number of values that were read.
+    /// A scan, with the number of values that it read.
     Scan(u64),
 }
 
@@ -156,6 +159,7 @@ impl Filter<'_> {
             with_values: true,
             ..Query::default()
         };
+
         match (of_type, self.text.split_once("..")) {
             (Type::Text, _) => Query {
                 starts: given(self.text),
@@ -174,25 +178,29 @@ impl Filter<'_> {
     }
 
     pub async fn find(&self, node: &Node, limit: usize) -> Result<(Found, Method), NodeError> {
-        if let Some((name, of_type)) = self.index(node).filter(|_| !self.scans) {
+        if let Some((name, of_type)) = self.index(node)
+            && !self.scans
+        {
             match node
                 .indexes
                 .query(self.bucket, &self.query(name.clone(), of_type, limit))
                 .await
             {
-                // An index knows only beginnings, in their exact case.
+                // An index matches only prefixes in their exact case, so a scan may still find the
+                // text.
                 Ok(found)
                     if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
                     if self.after.is_none() => {}
                 found => {
-                    let sifted = self
-                        .sift(node, found?, self.query(name.clone(), of_type, limit))
+                    let filtered = self
+                        .filter_hits(node, found?, self.query(name.clone(), of_type, limit))
                         .await?;
-                    return Ok((sifted, Method::Index { name, of_type }));
+                    return Ok((filtered, Method::Index { name, of_type }));
                 }
             }
         }
+
         let range = Range {
             prefix: self.prefix.to_vec(),
             after: self.after.unwrap_or_default().to_vec(),
@@ -204,12 +212,14 @@ impl Filter<'_> {
             Some(path) => contains(object, path, &phrase),
             None => contains(object, &[], &phrase) || phrase.is_in(&String::from_utf8_lossy(key)),
         };
-        let test = |key: &[u8], object: &Object| has_text(key, object) && self.allows(object);
+        let test =
+            |key: &[u8], object: &Object| has_text(key, object) && self.meets_conditions(object);
+
         let (found, read) = node.keys.scan(self.bucket, range, limit, test).await?;
         Ok((found, Method::Scan(read)))
     }
 
-    fn allows(&self, object: &Object) -> bool {
+    fn meets_conditions(&self, object: &Object) -> bool {
         self.conditions
             .iter()
             .all(|condition| condition.holds(object))
@@ -217,31 +227,40 @@ impl Filter<'_> {
 
     /// Keeps the hits of an index that meet the further conditions, and reads on until the page is
     /// nearly full. Its last few rows would each take many queries.
-    async fn sift(&self, node: &Node, mut found: Found, query: Query) -> Result<Found, NodeError> {
-        let until = SteadyTime::now() + SIFTING_TIME_MAX;
+    async fn filter_hits(
+        &self,
+        node: &Node,
+        mut found: Found,
+        query: Query,
+    ) -> Result<Found, NodeError> {
+        let deadline = SteadyTime::now() + FILTERING_TIME_MAX;
         let mut kept = Vec::new();
         loop {
-            found
-                .rows
-                .retain(|(_, object)| object.as_deref().is_some_and(|object| self.allows(object)));
+            found.rows.retain(|(_, object)| {
+                object
+                    .as_deref()
+                    .is_some_and(|object| self.meets_conditions(object))
+            });
             kept.append(&mut found.rows);
-            let room = query.limit.saturating_sub(kept.len());
+
+            let rows_left = query.limit.saturating_sub(kept.len());
             let bytes: u64 = kept.iter().map(|(listed, _)| listed.size).sum();
             if found.next.is_none()
-                || room <= query.limit / 4
+                || rows_left <= query.limit / 4
                 || bytes >= PAGE_VALUE_BYTES
-                || SteadyTime::now() >= until
+                || SteadyTime::now() >= deadline
             {
                 found.rows = kept;
                 return Ok(found);
             }
+
             found = node
                 .indexes
                 .query(
                     self.bucket,
                     &Query {
                         after: found.next,
-                        limit: room,
+                        limit: rows_left,
                         ..query.clone()
                     },
                 )

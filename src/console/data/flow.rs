@@ -5,13 +5,13 @@ use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::sources::definition::Mode;
 
 pub struct Flow {
-    /// The source that alone writes it.
+    /// The source that mirrors into the bucket, and is its only writer.
     pub mirror: Option<String>,
-    /// Those that only add to it.
+    /// The sources that only add keys.
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
     pub goes_to_second_site: bool,
-    /// The app stores objects here, which only their methods should change.
+    /// The app stores objects in the bucket, which only their methods should change.
     pub holds_objects: bool,
 }
 
@@ -23,6 +23,7 @@ impl Flow {
             all.filter(move |(_, it)| it.definition.bucket == bucket && it.definition.mode == mode)
                 .map(|(name, _)| name.clone())
         };
+
         let sinks = state
             .sections
             .sinks
@@ -32,6 +33,7 @@ impl Flow {
         let (site, sinks): (Vec<_>, Vec<_>) = sinks
             .map(|(name, _)| name.clone())
             .partition(|name| name == SITE);
+
         let mirror = sources(Mode::Mirror).next();
         let holds_objects = node
             .app

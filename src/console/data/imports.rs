@@ -1,5 +1,5 @@
-//! `/data/{bucket}/import/{id}`: an import that was begun by a form, while it runs and when it is
-//! over. This machine remembers the last ones.
+//! `/data/{bucket}/import/{id}`: the progress and the result of an import that a form started. Each
+//! machine remembers its own latest imports.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,32 +27,32 @@ use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
 
 const IMPORT_PARAM: Param = Param::from_pattern("/data/{bucket}/import/{id}");
 
-/// Imports that are remembered.
-const KEPT: usize = 8;
-/// Rows of each that were not stored, and bytes of their text.
+/// The number of imports that a machine remembers.
+const IMPORTS_KEPT_MAX: usize = 8;
+/// The number of rejected rows that are kept per import.
 const REJECTED_MAX: usize = 10_000;
-/// See [`REJECTED_MAX`].
+/// The total size of the rejected rows that are kept per import.
 const REJECTED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Of those so many are on the page.
-const SHOWN_MAX: usize = 50;
-/// A small file is done before its page is drawn.
-const TIMEOUT: Duration = Duration::from_millis(700);
+/// The number of rejected rows that the page shows.
+const REJECTED_SHOWN_MAX: usize = 50;
+/// How long the form's response waits, so that a small import is complete on its first page.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The last imports that were begun here.
+/// The latest imports that were started on this machine.
 #[derive(Default)]
-pub struct Imports(Mutex<VecDeque<Arc<Job>>>);
+pub struct Imports(Mutex<VecDeque<Arc<ImportJob>>>);
 
-struct Job {
+struct ImportJob {
     id: u64,
     bucket: String,
     file: String,
-    begun: Instant,
-    state: Mutex<JobState>,
+    started: Instant,
+    state: Mutex<ImportState>,
 }
 
-/// How far it has come.
+/// The progress of an import.
 #[derive(Default, Clone)]
-struct JobState {
+struct ImportState {
     done: u64,
     rows: u64,
     /// Rows that were not stored, each with its text.
@@ -69,9 +69,9 @@ struct ImportPage {
     bucket_url: String,
     file: String,
     url: String,
-    state: JobState,
-    /// Rows a second, and seconds to go.
-    pace: Option<(u64, u64)>,
+    state: ImportState,
+    /// The rows per second, and the estimated seconds until the end.
+    estimate: Option<(u64, u64)>,
 }
 
 impl ImportPage {
@@ -86,16 +86,16 @@ impl ImportPage {
     }
 
     fn shown(&self) -> impl Iterator<Item = &(RowError, String)> {
-        self.state.rejected.iter().take(SHOWN_MAX)
+        self.state.rejected.iter().take(REJECTED_SHOWN_MAX)
     }
 }
 
-impl Job {
+impl ImportJob {
     fn url(&self) -> String {
         format!("{}/import/{}", data::bucket_url(&self.bucket), self.id)
     }
 
-    fn note(&self, progress: ImportProgress) {
+    fn record(&self, progress: ImportProgress) {
         let mut state = self.state.lock();
         match progress {
             ImportProgress::Progress { done, rows } => (state.done, state.rows) = (done, rows),
@@ -110,7 +110,7 @@ impl Job {
 }
 
 impl Imports {
-    /// Stores the rows of a file that is here. Returns where to watch it.
+    /// Starts storing the rows of an uploaded file. Returns the URL of its progress page.
     pub async fn begin(&self, bucket: &str, file: &str, import: Import) -> String {
         let job = {
             let mut jobs = self.0.lock();
@@ -118,39 +118,42 @@ impl Imports {
             let id = draw();
             let bucket = bucket.to_owned();
             let file = file.to_owned();
-            let job = Arc::new(Job {
+            let job = Arc::new(ImportJob {
                 id,
                 bucket,
                 file,
-                begun: time::mono(),
+                started: time::mono(),
                 state: Mutex::default(),
             });
             jobs.push_back(Arc::clone(&job));
-            if jobs.len() > KEPT {
+            if jobs.len() > IMPORTS_KEPT_MAX {
                 jobs.pop_front();
             }
             job
         };
+
         let url = job.url();
         let running = worker::spawn("import of a form", async move {
-            let (to, mut told) = mpsc::channel(16);
-            let listen = async {
-                while let Some(progress) = told.recv().await {
-                    job.note(progress);
+            let (sender, mut receiver) = mpsc::channel(16);
+            let record_progress = async {
+                while let Some(progress) = receiver.recv().await {
+                    job.record(progress);
                 }
             };
-            let (ended, ()) = tokio::join!(import.run(to), listen);
+            let (ended, ()) = tokio::join!(import.run(sender), record_progress);
             let ended = ended.map_err(|error| advice::sentence(&error.to_string()));
-            job.state.lock().ended = Some((job.begun.elapsed(), ended));
+            job.state.lock().ended = Some((job.started.elapsed(), ended));
         });
-        // It goes on without anybody who waits.
-        let _later = tokio::time::timeout(TIMEOUT, running).await;
+
+        // The import continues in the background after the timeout.
+        let _may_time_out = tokio::time::timeout(RESPONSE_TIMEOUT, running).await;
         url
     }
 
-    fn find(&self, uri: &Uri) -> Result<Arc<Job>, Problem> {
+    fn find(&self, uri: &Uri) -> Result<Arc<ImportJob>, Problem> {
         let bucket = data::bucket_of(uri)?;
         let id = IMPORT_PARAM.extract(uri)?;
+
         let jobs = self.0.lock();
         let found = jobs
             .iter()
@@ -171,8 +174,9 @@ pub async fn show(
 ) -> Answer {
     let job = imports.find(&uri)?;
     let state = job.state.lock().clone();
-    let seconds = job.begun.elapsed().as_secs().max(1);
+    let seconds = job.started.elapsed().as_secs().max(1);
     let rate = state.done / seconds;
+
     let template = ImportPage {
         page: Page::new(
             &node,
@@ -184,7 +188,7 @@ pub async fn show(
         bucket_url: data::bucket_url(&job.bucket),
         file: job.file.clone(),
         url: job.url(),
-        pace: (rate > 0).then(|| (rate, state.rows.saturating_sub(state.done) / rate)),
+        estimate: (rate > 0).then(|| (rate, state.rows.saturating_sub(state.done) / rate)),
         state,
     };
     std::future::ready(page::render(&template)).await
@@ -193,6 +197,7 @@ pub async fn show(
 /// `GET /data/{bucket}/import/{id}/errors.csv`: the rows that were not stored, for a spreadsheet.
 pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> Answer {
     let job = imports.find(&uri)?;
+
     let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();
     for (
         RowError {
@@ -207,6 +212,7 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> An
         let row = table::quote_cell(row.trim_end());
         lines.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
     }
+
     let headers = [
         (
             header::CONTENT_TYPE,

@@ -1,5 +1,5 @@
-//! `/data/{bucket}/indexes`: the indexes of a bucket, how far they are built, and a form for
-//! another.
+//! `/data/{bucket}/indexes`: the indexes of a bucket, the progress of their builds, and a form to
+//! add one.
 
 use crate::advice;
 use askama::Template;
@@ -21,7 +21,7 @@ pub const REMOVE: &str = "/data/{bucket}/indexes/remove";
 
 #[derive(Template)]
 #[template(path = "data/indexes.html")]
-struct Indexes {
+struct IndexesPage {
     page: Page,
     bucket: String,
     url: String,
@@ -31,7 +31,7 @@ struct Indexes {
     done: &'static str,
 }
 
-impl Indexes {
+impl IndexesPage {
     async fn of(node: &Node, visit: &Visit, bucket: String) -> Result<Self, NodeError> {
         Ok(Self {
             page: Page::new(node, visit, Section::Data, format!("Indexes of {bucket}")),
@@ -65,9 +65,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             ("removed", "The index is removed."),
         ],
     )?;
-    page::render(&Indexes {
+    page::render(&IndexesPage {
         done,
-        ..Indexes::of(&node, &visit, data::bucket_of(&uri)?).await?
+        ..IndexesPage::of(&node, &visit, data::bucket_of(&uri)?).await?
     })
 }
 
@@ -93,14 +93,15 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             data::bucket_url(&bucket)
         )));
     }
+
     let warnings = warnings
         .iter()
         .map(|warning| advice::sentence(warning))
         .collect();
-    page::render(&Indexes {
+    page::render(&IndexesPage {
         warnings,
         done: "The index is created.",
-        ..Indexes::of(&node, &visit, bucket).await?
+        ..IndexesPage::of(&node, &visit, bucket).await?
     })
 }
 

@@ -23,10 +23,12 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::pointer;
 
-/// A hundred keys like UUIDs fit; with everything around and loaded the page stays within 150 KiB.
+/// The table's size budget. A hundred keys as long as UUIDs fit, and the page with its assets stays
+/// within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
-/// Of the columns that one list of the form offers, and the markup of each.
+/// The size budget for one list of columns in the form.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
+/// The size of one option's markup in that list.
 const CHOICE_BYTES: usize = 29;
 
 const PARAMETERS: [&str; 10] = [
@@ -35,15 +37,15 @@ const PARAMETERS: [&str; 10] = [
 
 #[derive(Template)]
 #[template(path = "data/keys.html")]
-struct Keys {
+struct KeysPage {
     page: Page,
     bucket: String,
     url: String,
     kind: Kind,
     flow: Flow,
-    /// As typed; empty where it is no text.
+    /// The prefix for the search field, or empty if it is not UTF-8.
     prefix: String,
-    /// As seen; empty for none.
+    /// The prefix, escaped for display.
     prefix_shown: String,
     /// The columns that can be searched, and the pointer of the chosen one.
     choices: Vec<Column>,
@@ -51,18 +53,19 @@ struct Keys {
     conditions: Vec<Condition>,
     is_by_time: bool,
     listing: Listing,
-    /// The parameters of the search, and those of this page's place in its results.
+    /// The query string of the search.
     searched: String,
+    /// The parameters that select this page among the results.
     place: String,
     selects_all: bool,
     /// Keys and bytes of the whole bucket, as of a few seconds ago.
     size: BucketSize,
-    /// Devices have no token yet, and whoever looks may make one.
+    /// No token exists yet, and the user may create one.
     needs_token: bool,
     done: String,
 }
 
-impl Keys {
+impl KeysPage {
     fn may_write(&self) -> bool {
         self.page.writes_data() && self.flow.mirror.is_none() && !self.flow.holds_objects
     }
@@ -95,17 +98,19 @@ fn parse(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-/// `GET /data/{bucket}/changes`, with the parameters of the page that follows them.
+/// `GET /data/{bucket}/changes`: streams the changes for a table of keys. It takes the same
+/// parameters as the table's page.
 pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = parse(&uri)?;
     let is_filtered = query
         .bytes("column")
         .is_some_and(|column| !column.is_empty());
-    let prefix = query
-        .bytes("prefix")
-        .filter(|_| !is_filtered)
-        .unwrap_or_default()
-        .to_vec();
+    let prefix = if is_filtered {
+        Vec::new()
+    } else {
+        query.bytes("prefix").unwrap_or_default().to_vec()
+    };
+
     let subscription = node
         .watches
         .subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None)
@@ -129,6 +134,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         Kind::Register => return Box::pin(register::ids(&node, &visit, &uri, bucket)).await,
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {}
     }
+
     let query = parse(&uri)?;
     let conditions = Condition::all_of(&query)?;
     let size = node
@@ -139,8 +145,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .get(&id)
         .copied()
         .unwrap_or_default();
+
     let prefix = query.bytes("prefix").unwrap_or_default();
-    let wish = ListOptions {
+    let options = ListOptions {
         node: &node,
         bucket: &bucket,
         query: &query,
@@ -148,14 +155,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         column: query.text("column")?.unwrap_or_default(),
         conditions: &conditions,
         is_by_time: query.text("order")? == Some("newest"),
-        keys_about: size.keys,
+        estimated_keys: size.keys,
         // The links around the table repeat the prefix.
         table_bytes_max: TABLE_BYTES_MAX.saturating_sub(4 * data::escape(prefix).len()),
     };
-    let listing = Box::pin(wish.read()).await?;
-    let choices = choices(&wish, find::columns(&node, &bucket).await?, &listing);
-    let part = |name: &str| Some(format!("&{name}={}", data::escape(query.bytes(name)?)));
-    page::render(&Keys {
+    let listing = Box::pin(options.read()).await?;
+    let choices = choices(&options, find::columns(&node, &bucket).await?, &listing);
+
+    let parameter = |name: &str| Some(format!("&{name}={}", data::escape(query.bytes(name)?)));
+    page::render(&KeysPage {
         page: Page::new(&node, &visit, Section::Data, bucket.clone()),
         url: data::bucket_url(&bucket),
         kind: definition.kind,
@@ -163,12 +171,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         prefix: String::from_utf8(prefix.to_vec()).unwrap_or_default(),
         prefix_shown: data::shown(prefix),
         choices,
-        column: wish.column.to_owned(),
-        is_by_time: wish.is_by_time,
-        searched: searched(&wish, &listing),
+        column: options.column.to_owned(),
+        is_by_time: options.is_by_time,
+        searched: searched(&options, &listing),
         place: ["after", "before", "written"]
             .into_iter()
-            .filter_map(part)
+            .filter_map(parameter)
             .collect(),
         selects_all: query.text("select")? == Some("all"),
         size,
@@ -186,27 +194,28 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// The bucket's known columns, those of this page, and those that the search names.
-fn choices(wish: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
+fn choices(options: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
     let mut choices = Vec::new();
     let mut bytes = 0;
     for column in known
         .into_iter()
         .chain(listing.table.headings.iter().map(|it| it.column.clone()))
     {
-        let more = CHOICE_BYTES + 2 * bytes_in_html(&column.pointer);
+        let option_bytes = CHOICE_BYTES + 2 * bytes_in_html(&column.pointer);
         if !column.path.is_empty()
             && !choices.contains(&column)
-            && bytes + more <= CHOICES_BYTES_MAX
+            && bytes + option_bytes <= CHOICES_BYTES_MAX
         {
-            bytes += more;
+            bytes += option_bytes;
             choices.push(column);
         }
     }
-    let named = wish
+
+    let named = options
         .conditions
         .iter()
         .map(|it| it.column.as_str())
-        .chain([wish.column]);
+        .chain([options.column]);
     for path in named
         .filter(|it| !["", find::ANY].contains(it))
         .filter_map(|it| pointer::of_field(it).ok())
@@ -218,27 +227,33 @@ fn choices(wish: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec
     choices
 }
 
-/// Names the method too, because a position in an index means nothing to a scan.
-fn searched(wish: &ListOptions<'_>, listing: &Listing) -> String {
-    let how = listing.search.as_ref().map_or_else(String::new, |search| {
-        let column = data::escape(
-            if search.is_fallback {
+/// Returns the search as a query string. It includes the method, because a position in an index
+/// means nothing to a scan.
+fn searched(options: &ListOptions<'_>, listing: &Listing) -> String {
+    let method_parameters = match &listing.search {
+        Some(search) => {
+            let column = if search.is_fallback {
                 find::ANY
             } else {
-                wish.column
-            }
-            .as_bytes(),
-        );
-        format!(
-            "&column={column}&scan={}",
-            matches!(search.method, Method::Scan(_))
-        )
-    });
-    let conditions: String = wish.conditions.iter().map(Condition::in_query).collect();
-    format!("prefix={}{how}{conditions}", data::escape(wish.prefix))
+                options.column
+            };
+            let column = data::escape(column.as_bytes());
+            format!(
+                "&column={column}&scan={}",
+                matches!(search.method, Method::Scan(_))
+            )
+        }
+        None => String::new(),
+    };
+
+    let conditions: String = options.conditions.iter().map(Condition::in_query).collect();
+    format!(
+        "prefix={}{method_parameters}{conditions}",
+        data::escape(options.prefix)
+    )
 }
 
-/// Signs of markup are five letters there.
+/// Returns the size of a text after HTML escaping, which turns a special character into five bytes.
 pub(super) fn bytes_in_html(text: &str) -> usize {
     text.bytes()
         .map(|byte| {

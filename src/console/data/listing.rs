@@ -1,9 +1,9 @@
-//! One page of a bucket's keys, with their count: under a prefix or by a search, in byte order or
-//! the newest first. Forward and back go by key, so that a page costs the same wherever it is.
+//! Reads one page of a bucket's keys and their count, by prefix or by search, in byte order or
+//! newest first. Paging goes by key in both directions, so every page costs the same.
 
 use crate::data::condition::Condition;
 use crate::data::find::{self, Column, Filter, Method};
-use crate::data::survey::{Among, Budget, Survey};
+use crate::data::survey::{Budget, KeyScope, Survey};
 use crate::data::table::{self, Entry, Table};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
@@ -18,12 +18,13 @@ use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 
-/// A search for the newest first finds this many rows, to learn whether an index serves it.
+/// A search for the newest keys first fetches this many rows, to learn whether an index serves it.
 const TRIAL_ROWS: usize = 16;
-/// Of an object's row. They would push its state out of sight.
+/// The internal fields of an app's object. They are hidden, because they would push its state out
+/// of sight.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
-/// What a page asks for.
+/// The parameters of one listing.
 pub struct ListOptions<'a> {
     pub node: &'a Node,
     pub bucket: &'a str,
@@ -33,8 +34,8 @@ pub struct ListOptions<'a> {
     pub column: &'a str,
     pub conditions: &'a [Condition],
     pub is_by_time: bool,
-    /// Of the whole bucket. It can be minutes old.
-    pub keys_about: u64,
+    /// The number of keys in the whole bucket, which can be minutes old.
+    pub estimated_keys: u64,
     pub table_bytes_max: usize,
 }
 
@@ -44,8 +45,8 @@ pub struct Listing {
     /// The parameters that lead to the pages on either side.
     pub previous: Option<String>,
     pub next: Option<String>,
-    /// The keys of all pages, such as `at least 10,000 keys`. Empty on later pages, so that turning
-    /// stays quick.
+    /// The count over all pages, such as `at least 10,000 keys`. It is empty on later pages, so
+    /// that paging stays fast.
     pub total: String,
     /// How many keys the newest were chosen from, if those were not all.
     pub newest_of: Option<u64>,
@@ -63,9 +64,9 @@ pub struct Search {
     pub offer: Option<Column>,
 }
 
-/// Rows in the order in which they were read, the first of their keys, and where to go on. A page
-/// without rows may go on too.
-struct Walked {
+/// The rows in the order in which they were read, their first key, and the position to continue
+/// from. A page without rows may have such a position too.
+struct RangePage {
     table: Table,
     first: Option<Vec<u8>>,
     next: Option<Vec<u8>>,
@@ -77,29 +78,31 @@ impl ListOptions<'_> {
         if !self.column.is_empty() || has_conditions {
             return Box::pin(self.search(self.column.is_empty())).await;
         }
-        let among = Among::Prefix(self.prefix);
+
+        let scope = KeyScope::Prefix(self.prefix);
         let listing = if self.is_by_time {
-            self.newest(among, None).await?
+            self.newest(scope, None).await?
         } else {
-            Box::pin(self.turn()).await?
+            Box::pin(self.read_in_key_order()).await?
         };
-        let is_unknown = listing.table.rows.is_empty()
+
+        let has_no_match = listing.table.rows.is_empty()
             && listing.next.is_none()
             && self.query.bytes("after").is_none();
-        if is_unknown && std::str::from_utf8(self.prefix).is_ok_and(|text| !text.is_empty()) {
+        if has_no_match && std::str::from_utf8(self.prefix).is_ok_and(|text| !text.is_empty()) {
             return Box::pin(self.search(false)).await;
         }
         Ok(listing)
     }
 
-    async fn turn(&self) -> Result<Listing, NodeError> {
+    async fn read_in_key_order(&self) -> Result<Listing, NodeError> {
         let before = self.query.bytes("before");
         if let Some(before) = before {
-            let Walked {
+            let RangePage {
                 mut table,
                 first,
                 next,
-            } = self.walk(before, Way::Back).await?;
+            } = self.read_range(before, Way::Back).await?;
             table.rows.reverse();
             if next.is_some() {
                 let previous = position("before", next.clone());
@@ -111,31 +114,32 @@ impl ListOptions<'_> {
                     ..Listing::default()
                 });
             }
-            // This is the first page: shown from the beginning, and full.
+            // Paging back has reached the first page. Read it forward, so that it is full.
         }
-        let after = self
-            .query
-            .bytes("after")
-            .filter(|_| before.is_none())
-            .unwrap_or_default();
-        let Walked { table, first, next } = self.walk(after, Way::Forward).await?;
+
+        let after: &[u8] = match before {
+            Some(_) => &[],
+            None => self.query.bytes("after").unwrap_or_default(),
+        };
+        let RangePage { table, first, next } = self.read_range(after, Way::Forward).await?;
         Ok(Listing {
             total: match (after, &next) {
                 ([], None) => total(table.rows.len() as u64, true),
-                ([], Some(_)) => self.count(Among::Prefix(self.prefix)).await?,
+                ([], Some(_)) => self.count(KeyScope::Prefix(self.prefix)).await?,
                 _ => String::new(),
             },
             table,
-            previous: position(
-                "before",
-                first.or_else(|| next.clone()).filter(|_| !after.is_empty()),
-            ),
+            previous: if after.is_empty() {
+                None
+            } else {
+                position("before", first.or_else(|| next.clone()))
+            },
             next: position("after", next),
             ..Listing::default()
         })
     }
 
-    fn table(&self, mut entries: Vec<Entry>, wanted: Option<&Column>) -> Table {
+    fn table(&self, mut entries: Vec<Entry>, searched_column: Option<&Column>) -> Table {
         let state = self.node.control.state();
         let indexes = state
             .buckets
@@ -144,14 +148,15 @@ impl ListOptions<'_> {
         let holds_objects = indexes
             .is_some_and(|all| all.contains_key(ALARMS_INDEX) && all.contains_key(due::FIELD));
         if holds_objects {
-            entries
-                .iter_mut()
-                .for_each(|entry| entry.leave_out(&INTERNAL_FIELDS, wanted));
+            for entry in &mut entries {
+                entry.leave_out(&INTERNAL_FIELDS, searched_column);
+            }
         }
-        Table::of(self.bucket, &entries, wanted, self.table_bytes_max)
+
+        Table::of(self.bucket, &entries, searched_column, self.table_bytes_max)
     }
 
-    async fn walk(&self, from: &[u8], way: Way) -> Result<Walked, NodeError> {
+    async fn read_range(&self, from: &[u8], way: Way) -> Result<RangePage, NodeError> {
         let range = Range {
             prefix: self.prefix.to_vec(),
             after: from.to_vec(),
@@ -162,62 +167,73 @@ impl ListOptions<'_> {
             .keys
             .list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true)
             .await?;
+
         let table = self.table(entries(&found), None);
-        let key = |row: &table::Row| row.listed.key.clone();
+        let key = |row: &table::KeyRow| row.listed.key.clone();
         let next = if table.rows.len() < found.rows.len() {
             table.rows.last().map(key)
         } else {
             found.next
         };
-        Ok(Walked {
+        Ok(RangePage {
             first: table.rows.first().map(key),
             next,
             table,
         })
     }
 
-    async fn count(&self, among: Among<'_>) -> Result<String, NodeError> {
-        let budget = match among {
-            Among::Prefix([]) if self.keys_about > Budget::COUNT.keys => {
-                return Ok(self.total_of(among, &Survey::default()));
+    async fn count(&self, scope: KeyScope<'_>) -> Result<String, NodeError> {
+        let budget = match scope {
+            KeyScope::Prefix([]) if self.estimated_keys > Budget::COUNT.keys => {
+                return Ok(self.total_of(scope, &Survey::default()));
             }
             // A large bucket seems empty after a start, and must still open quickly.
-            Among::Prefix([]) => Budget {
-                keys: Budget::COUNT.keys.min(2 * self.keys_about),
+            KeyScope::Prefix([]) => Budget {
+                keys: Budget::COUNT.keys.min(2 * self.estimated_keys),
                 ..Budget::COUNT
             },
-            Among::Prefix(_) | Among::Matches(_) => Budget::COUNT,
+            KeyScope::Prefix(_) | KeyScope::Matches(_) => Budget::COUNT,
         };
         Ok(self.total_of(
-            among,
-            &Survey::of(self.node, self.bucket, among, budget, None).await?,
+            scope,
+            &Survey::of(self.node, self.bucket, scope, budget, None).await?,
         ))
     }
 
-    fn total_of(&self, among: Among<'_>, survey: &Survey) -> String {
-        if matches!(among, Among::Prefix([])) && !survey.is_whole && self.keys_about > survey.count
+    fn total_of(&self, scope: KeyScope<'_>, survey: &Survey) -> String {
+        if matches!(scope, KeyScope::Prefix([]))
+            && !survey.is_complete
+            && self.estimated_keys > survey.count
         {
-            return format!("about {}", total(self.keys_about, true));
+            return format!("about {}", total(self.estimated_keys, true));
         }
-        total(survey.count, survey.is_whole)
+        total(survey.count, survey.is_complete)
     }
 
-    async fn newest(&self, among: Among<'_>, wanted: Option<&Column>) -> Result<Listing, Problem> {
+    async fn newest(
+        &self,
+        scope: KeyScope<'_>,
+        searched_column: Option<&Column>,
+    ) -> Result<Listing, Problem> {
         let older_than = self.query.number("written")?.zip(self.query.bytes("after"));
-        let survey = Survey::of(self.node, self.bucket, among, Budget::NEWEST, older_than).await?;
+        let survey = Survey::of(self.node, self.bucket, scope, Budget::NEWEST, older_than).await?;
         let entries = survey
             .entries(self.node, self.bucket, PAGE_ROWS_MAX)
             .await?;
-        let table = self.table(entries, wanted);
+        let table = self.table(entries, searched_column);
+
         // The row itself may have a later time by now.
-        let last = survey.newest.get(table.rows.len().saturating_sub(1));
-        let last = last.filter(|_| table.rows.len() < survey.newest.len());
+        let last = if table.rows.len() < survey.newest.len() {
+            survey.newest.get(table.rows.len().saturating_sub(1))
+        } else {
+            None
+        };
         Ok(Listing {
             table,
             next: last
                 .map(|last| format!("written={}&after={}", last.at_ms, data::escape(&last.key))),
-            total: self.total_of(among, &survey),
-            newest_of: (!survey.is_whole).then_some(survey.count),
+            total: self.total_of(scope, &survey),
+            newest_of: (!survey.is_complete).then_some(survey.count),
             ..Listing::default()
         })
     }
@@ -225,11 +241,12 @@ impl ListOptions<'_> {
     /// With `is_by_key`, the typed text is the start of the keys, and only the further conditions
     /// test values.
     async fn search(&self, is_by_key: bool) -> Result<Listing, Problem> {
-        let path = Some(self.column)
-            .filter(|it| !["", find::ANY].contains(it))
-            .map(pointer::of_field)
-            .transpose();
-        let path = path.map_err(|why| Problem::bad_request("bad_parameter", why))?;
+        let path = if ["", find::ANY].contains(&self.column) {
+            None
+        } else {
+            let path = pointer::of_field(self.column);
+            Some(path.map_err(|why| Problem::bad_request("bad_parameter", why))?)
+        };
         let typed = String::from_utf8_lossy(self.prefix);
         let filter = Filter {
             bucket: self.bucket,
@@ -237,9 +254,14 @@ impl ListOptions<'_> {
             text: if is_by_key { "" } else { typed.trim() },
             prefix: if is_by_key { self.prefix } else { &[] },
             conditions: self.conditions,
-            after: self.query.bytes("after").filter(|_| !self.is_by_time),
+            after: if self.is_by_time {
+                None
+            } else {
+                self.query.bytes("after")
+            },
             scans: self.query.flag("scan")?,
         };
+
         let mut limit = if self.is_by_time {
             TRIAL_ROWS
         } else {
@@ -256,20 +278,23 @@ impl ListOptions<'_> {
             if table.rows.len() == found.rows.len() {
                 break (found, method, matched, table);
             }
-            // Only the search knows where a shorter page ends.
+            // Not all rows fit. Search again with a lower limit, to get the position of the next
+            // page.
             limit = table.rows.len();
         };
+
         let filter = Filter {
             scans: matches!(method, Method::Scan(_)),
             ..filter
         };
-        let reached = found
-            .next
-            .as_deref()
-            .filter(|_| filter.scans)
-            .map(data::shown_short);
+        let reached = if filter.scans {
+            found.next.as_deref().map(data::shown_short)
+        } else {
+            None
+        };
+
         let listing = if self.is_by_time {
-            self.newest(Among::Matches(&filter), matched.as_ref())
+            self.newest(KeyScope::Matches(&filter), matched.as_ref())
                 .await?
         } else {
             let shown = table.rows.len();
@@ -278,7 +303,7 @@ impl ListOptions<'_> {
                 (None, None) => total(shown as u64, true),
                 // A scan with so few hits ran out of time, and a count would get no further.
                 _ if filter.scans && shown < limit => total(shown as u64, false),
-                _ => self.count(Among::Matches(&filter)).await?,
+                _ => self.count(KeyScope::Matches(&filter)).await?,
             };
             Listing {
                 table,
@@ -287,9 +312,10 @@ impl ListOptions<'_> {
                 ..Listing::default()
             }
         };
-        let offer = matched.filter(|it| {
+
+        let offer = matched.filter(|column| {
             Filter {
-                path: Some(&it.path),
+                path: Some(&column.path),
                 ..filter
             }
             .index(self.node)
@@ -318,12 +344,11 @@ pub fn entries(found: &Found) -> Vec<Entry> {
 
 /// The column in which the first hit has the text.
 fn column_with(text: &str, found: &Found, entries: &[Entry]) -> Option<Column> {
-    let first = found
-        .rows
-        .first()?
-        .1
-        .as_deref()
-        .filter(|_| !text.is_empty())?;
+    if text.is_empty() {
+        return None;
+    }
+
+    let first = found.rows.first()?.1.as_deref()?;
     let (columns, _) = table::columns(entries.get(..1)?, None);
     let phrase = Phrase::new(text);
     columns
@@ -335,10 +360,10 @@ fn position(way: &str, key: Option<Vec<u8>>) -> Option<String> {
     key.map(|key| format!("{way}={}", data::escape(&key)))
 }
 
-pub fn total(count: u64, is_whole: bool) -> String {
+pub fn total(count: u64, is_complete: bool) -> String {
     format!(
         "{}{}",
-        if is_whole { "" } else { "at least " },
+        if is_complete { "" } else { "at least " },
         show::plural(count, "key", "keys")
     )
 }

@@ -1,5 +1,5 @@
-//! What of a value is shown, and how: JSON laid out, text with everything unseen escaped, a
-//! picture, or a hex dump. Pure, and bounded whatever the value is.
+//! Renders the preview of a value: indented JSON, text with invisible characters escaped, a picture
+//! or a hex dump. The code is pure, and its output is bounded for any value.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -10,37 +10,37 @@ use serde::de::IgnoredAny;
 use crate::data;
 use ringfort_base::units;
 
-/// Bytes of a value that it shows as a hex dump, which takes four times their number.
+/// The most bytes of a value that a hex dump shows. The dump is about four times as large.
 const HEX_BYTES_MAX: usize = 4 * 1024;
 
 /// Bytes of one line of a hex dump.
 const LINE_BYTES: usize = 16;
 
-/// How to look at a value.
+/// How a value is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum View {
-    /// As its type and bytes suggest.
-    Fitting,
-    /// As it was stored, where it is text.
+pub enum PreviewMode {
+    /// Chooses the display by the value's content type and bytes.
+    Formatted,
+    /// Shows text as it was stored, and anything else as a hex dump.
     Text,
-    /// Byte by byte.
+    /// Shows a hex dump.
     Hex,
 }
 
-impl View {
-    /// The view with this name; the fitting one for any other.
+impl PreviewMode {
+    /// Parses the parameter `view`. An unknown name means [`Self::Formatted`].
     pub fn parse(name: &str) -> Self {
         match name {
             "text" => Self::Text,
             "hex" => Self::Hex,
-            _ => Self::Fitting,
+            _ => Self::Formatted,
         }
     }
 
-    /// Its name in an address.
+    /// The mode's name in a URL.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Fitting => "fitting",
+            Self::Formatted => "fitting",
             Self::Text => "text",
             Self::Hex => "hex",
         }
@@ -50,17 +50,18 @@ impl View {
 /// What is shown of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
-    /// In a word: `JSON`, `Text`, `PNG picture`, `Bytes`, `Empty`.
+    /// The label, such as `JSON`, `Text`, `PNG picture`, `Bytes` or `Empty`.
     pub name: &'static str,
-    /// For a `pre`; empty for a picture.
+    /// The content of the `pre` element. It is empty for a picture.
     pub text: Verbatim,
     /// The value is a picture of a type that no browser executes.
     pub picture: bool,
-    /// How much of it is shown, where that is not all, or what does not fit.
+    /// A note that the preview is cut, or that the value does not match its content type.
     pub note: Option<String>,
 }
 
-/// The type of a picture that is shown: its bytes must be what its type says.
+/// Returns the media type and the label of a picture that is safe to show. Its bytes must match its
+/// content type.
 pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     let webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
     let known = [
@@ -81,11 +82,12 @@ pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &
         ),
         ("image/webp", "WebP picture", webp),
     ];
+
     let essence = essence(content_type);
     known
         .into_iter()
-        .find(|(name, _, is)| *name == essence && *is)
-        .map(|(name, words, _)| (name, words))
+        .find(|(name, _, has_signature)| *name == essence && *has_signature)
+        .map(|(name, label, _)| (name, label))
 }
 
 fn essence(content_type: &str) -> String {
@@ -97,14 +99,14 @@ fn essence(content_type: &str) -> String {
         .to_ascii_lowercase()
 }
 
-/// Whether a type says JSON.
-pub fn says_json(content_type: &str) -> bool {
+/// Whether a content type denotes JSON.
+pub fn is_json_type(content_type: &str) -> bool {
     let essence = essence(content_type);
     essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
 }
 
-/// Text between two tags: only what could begin markup is escaped, as quotes could nowhere end
-/// anything.
+/// Text for the content of an HTML element. Only `<`, `>` and `&` are escaped, because quotes have
+/// no meaning there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verbatim(String);
 
@@ -114,8 +116,8 @@ impl Verbatim {
         self.0.is_empty()
     }
 
-    fn escape(letter: char) -> Option<&'static str> {
-        match letter {
+    fn escape(character: char) -> Option<&'static str> {
+        match character {
             '<' => Some("&#60;"),
             '>' => Some("&#62;"),
             '&' => Some("&#38;"),
@@ -123,19 +125,20 @@ impl Verbatim {
         }
     }
 
-    /// Bytes of a text as it is sent.
-    pub fn weight(text: &str) -> usize {
+    /// Returns the size of a text after escaping.
+    pub fn escaped_len(text: &str) -> usize {
         text.chars()
-            .map(|letter| Self::escape(letter).map_or(letter.len_utf8(), str::len))
+            .map(|character| Self::escape(character).map_or(character.len_utf8(), str::len))
             .sum()
     }
 
-    /// The beginning of a text that weighs at most `bytes_max`, and whether that is all of it.
-    fn beginning(mut text: String, bytes_max: usize) -> (Self, bool) {
-        let mut weight = 0;
-        let cut = text.char_indices().find_map(|(at, letter)| {
-            weight += Self::escape(letter).map_or(letter.len_utf8(), str::len);
-            (weight > bytes_max).then_some(at)
+    /// Cuts a text so that it has at most `bytes_max` bytes after escaping. Also returns whether it
+    /// is complete.
+    fn truncated(mut text: String, bytes_max: usize) -> (Self, bool) {
+        let mut total_bytes = 0;
+        let cut = text.char_indices().find_map(|(at, character)| {
+            total_bytes += Self::escape(character).map_or(character.len_utf8(), str::len);
+            (total_bytes > bytes_max).then_some(at)
         });
         if let Some(at) = cut {
             text.truncate(at);
@@ -154,28 +157,29 @@ impl fmt::Display for Verbatim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0
             .chars()
-            .try_for_each(|letter| match Self::escape(letter) {
+            .try_for_each(|character| match Self::escape(character) {
                 Some(escaped) => f.write_str(escaped),
-                None => f.write_char(letter),
+                None => f.write_char(character),
             })
     }
 }
 
 impl HtmlSafe for Verbatim {}
 
-/// Shows at most `bytes_max` bytes of a value, as they are sent.
-pub fn of(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Preview {
-    let Shown {
+/// Returns the preview of a value, with at most `bytes_max` bytes of escaped text.
+pub fn of(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> Preview {
+    let DraftPreview {
         name,
         text,
         picture,
         note,
-    } = shown(content_type, bytes, view, bytes_max);
-    let (text, whole) = Verbatim::beginning(text, bytes_max);
-    let note = if whole || note.is_some() {
+    } = draft(content_type, bytes, mode, bytes_max);
+
+    let (text, is_complete) = Verbatim::truncated(text, bytes_max);
+    let note = if is_complete || note.is_some() {
         note
     } else {
-        Some(beginning(bytes.len()))
+        Some(truncation_note(bytes.len()))
     };
     Preview {
         name,
@@ -185,16 +189,16 @@ pub fn of(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Pre
     }
 }
 
-/// A [`Preview`] in the making: its text is only roughly as short as it has to be.
-struct Shown {
+/// A [`Preview`] whose text may still exceed the size limit.
+struct DraftPreview {
     name: &'static str,
     text: String,
     picture: bool,
     note: Option<String>,
 }
 
-fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Shown {
-    let plain = |name, text, note| Shown {
+fn draft(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> DraftPreview {
+    let plain = |name, text, note| DraftPreview {
         name,
         text,
         picture: false,
@@ -203,74 +207,82 @@ fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Show
     if bytes.is_empty() {
         return plain("Empty", String::new(), None);
     }
+
     let text = std::str::from_utf8(bytes)
         .ok()
-        .filter(|text| mostly_seen(text));
-    match (view, text) {
-        (View::Hex, _) => hex(bytes, bytes_max),
-        (View::Fitting, _) if picture_type(content_type, bytes).is_some() => {
-            let name = picture_type(content_type, bytes).map_or("Picture", |(_, words)| words);
-            Shown {
+        .filter(|text| is_mostly_printable(text));
+    match (mode, text) {
+        (PreviewMode::Hex, _) => hex(bytes, bytes_max),
+        (PreviewMode::Formatted, _) if picture_type(content_type, bytes).is_some() => {
+            let name = picture_type(content_type, bytes).map_or("Picture", |(_, label)| label);
+            DraftPreview {
                 picture: true,
                 ..plain(name, String::new(), None)
             }
         }
-        (View::Fitting | View::Text, None) => hex(bytes, bytes_max),
-        (View::Text, Some(text)) => seen(text, bytes_max, None),
-        (View::Fitting, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
+        (PreviewMode::Formatted | PreviewMode::Text, None) => hex(bytes, bytes_max),
+        (PreviewMode::Text, Some(text)) => plain_text(text, bytes_max, None),
+        (PreviewMode::Formatted, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
             // A lone number or word is as readable as text.
-            Ok(_) if says_json(content_type) || text.trim_start().starts_with(['{', '[']) => {
-                let (laid_out, whole) = laid_out(text, bytes_max);
-                plain("JSON", laid_out, (!whole).then(|| beginning(bytes.len())))
+            Ok(_) if is_json_type(content_type) || text.trim_start().starts_with(['{', '[']) => {
+                let (indented, is_complete) = indent_json(text, bytes_max);
+                plain(
+                    "JSON",
+                    indented,
+                    (!is_complete).then(|| truncation_note(bytes.len())),
+                )
             }
-            Err(error) if says_json(content_type) => seen(
+            Err(error) if is_json_type(content_type) => plain_text(
                 text,
                 bytes_max,
                 Some(format!("Its type says JSON, but it is none: {error}.")),
             ),
-            Ok(_) | Err(_) => seen(text, bytes_max, None),
+            Ok(_) | Err(_) => plain_text(text, bytes_max, None),
         },
     }
 }
 
-fn beginning(len: usize) -> String {
+fn truncation_note(len: usize) -> String {
     format!(
         "Only the beginning of {} is shown; the download has all of it.",
         units::size(len as u64)
     )
 }
 
-/// Text, not bytes that happen to be UTF-8: no NUL, few other controls.
-fn mostly_seen(text: &str) -> bool {
+/// Whether this is real text rather than bytes that happen to be UTF-8: it has no NUL, and few
+/// other control characters.
+fn is_mostly_printable(text: &str) -> bool {
     let controls = text
         .chars()
-        .filter(|letter| letter.is_control() && !letter.is_whitespace())
+        .filter(|character| character.is_control() && !character.is_whitespace())
         .count();
     !text.contains('\0') && controls * 20 <= text.len()
 }
 
-fn seen(text: &str, bytes_max: usize, note: Option<String>) -> Shown {
+fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPreview {
     let mut shown = String::with_capacity(text.len().min(bytes_max));
-    let mut letters = text.chars().peekable();
-    let mut whole = true;
-    while let Some(letter) = letters.next() {
+    let mut characters = text.chars().peekable();
+    let mut is_complete = true;
+
+    while let Some(character) = characters.next() {
         if shown.len() >= bytes_max {
-            whole = false;
+            is_complete = false;
             break;
         }
-        match letter {
-            '\n' | '\t' => shown.push(letter),
-            // A line end of the other kind is a line end.
-            '\r' if letters.peek() == Some(&'\n') => {}
-            other => data::push_seen(&mut shown, other),
+        match character {
+            '\n' | '\t' => shown.push(character),
+            // CR LF counts as one line end, so its CR is not escaped.
+            '\r' if characters.peek() == Some(&'\n') => {}
+            other => data::push_visible(&mut shown, other),
         }
     }
-    let note = if whole {
+
+    let note = if is_complete {
         note
     } else {
-        Some([note.unwrap_or_default(), beginning(text.len())].join(" "))
+        Some([note.unwrap_or_default(), truncation_note(text.len())].join(" "))
     };
-    Shown {
+    DraftPreview {
         name: "Text",
         text: shown,
         picture: false,
@@ -278,34 +290,35 @@ fn seen(text: &str, bytes_max: usize, note: Option<String>) -> Shown {
     }
 }
 
-/// Valid JSON with a line for each member. Names, numbers and texts stay as they were sent. The
-/// second value is whether all of it fitted.
-fn laid_out(json: &str, bytes_max: usize) -> (String, bool) {
+/// Indents valid JSON with one member per line. Names, numbers and strings keep their spelling.
+/// Also returns whether all of it fits.
+fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
     let mut text = String::with_capacity(json.len().min(bytes_max));
-    let mut letters = json.chars().peekable();
+    let mut characters = json.chars().peekable();
     let mut depth = 0_usize;
     let mut quoted = false;
     let mut escaped = false;
-    while let Some(letter) = letters.next() {
+
+    while let Some(character) = characters.next() {
         if text.len() >= bytes_max {
             return (text, false);
         }
-        match letter {
+        match character {
             _ if quoted => {
-                data::push_seen(&mut text, letter);
-                quoted = letter != '"' || escaped;
-                escaped = letter == '\\' && !escaped;
+                data::push_visible(&mut text, character);
+                quoted = character != '"' || escaped;
+                escaped = character == '\\' && !escaped;
             }
             ' ' | '\t' | '\n' | '\r' => {}
             '{' | '[' => {
-                text.push(letter);
-                while letters
+                text.push(character);
+                while characters
                     .peek()
                     .is_some_and(|next| next.is_ascii_whitespace())
                 {
-                    letters.next();
+                    characters.next();
                 }
-                match letters.next_if(|next| matches!(next, '}' | ']')) {
+                match characters.next_if(|next| matches!(next, '}' | ']')) {
                     Some(closing) => text.push(closing),
                     None => {
                         depth += 1;
@@ -316,10 +329,10 @@ fn laid_out(json: &str, bytes_max: usize) -> (String, bool) {
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
                 new_line(&mut text, depth);
-                text.push(letter);
+                text.push(character);
             }
             ',' => {
-                text.push(letter);
+                text.push(character);
                 new_line(&mut text, depth);
             }
             ':' => text.push_str(": "),
@@ -337,12 +350,13 @@ fn new_line(text: &mut String, depth: usize) {
     text.extend(std::iter::repeat_n("  ", depth));
 }
 
-/// `00000010  68 65 6c 6c 6f …  hello…`, a line for sixteen bytes.
-fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
+/// Returns a hex dump with sixteen bytes per line, such as `00000010  68 65 6c 6c 6f …  hello…`.
+fn hex(bytes: &[u8], bytes_max: usize) -> DraftPreview {
     let shown = bytes
         .get(..HEX_BYTES_MAX.min(bytes_max / 4))
         .unwrap_or(bytes);
     let mut text = String::with_capacity(shown.len() * 5);
+
     for (number, line) in shown.chunks(LINE_BYTES).enumerate() {
         // Writing to a String cannot fail.
         let _infallible = write!(text, "{:08x} ", number * LINE_BYTES);
@@ -352,6 +366,7 @@ fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
                 None => write!(text, "   "),
             };
         }
+
         text.push_str("  ");
         text.extend(line.iter().map(|byte| {
             if byte.is_ascii_graphic() || *byte == b' ' {
@@ -362,8 +377,9 @@ fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
         }));
         text.push('\n');
     }
-    let note = (shown.len() < bytes.len()).then(|| beginning(bytes.len()));
-    Shown {
+
+    let note = (shown.len() < bytes.len()).then(|| truncation_note(bytes.len()));
+    DraftPreview {
         name: "Bytes",
         text,
         picture: false,
@@ -373,10 +389,10 @@ fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
 
 #[cfg(test)]
 mod tests {
-    use super::{View, of, picture_type};
+    use super::{PreviewMode, of, picture_type};
 
     fn shown(content_type: &str, bytes: &[u8]) -> (&'static str, String) {
-        let preview = of(content_type, bytes, View::Fitting, 1000);
+        let preview = of(content_type, bytes, PreviewMode::Formatted, 1000);
         (preview.name, preview.text.0)
     }
 
@@ -391,7 +407,7 @@ mod tests {
         );
         assert_eq!(shown("", b"[1]").0, "JSON");
         assert_eq!(shown("text/plain", b"12"), ("Text", "12".to_owned()));
-        let broken = of("application/json", b"{\"a\":", View::Fitting, 1000);
+        let broken = of("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
         assert_eq!(broken.name, "Text");
         assert!(broken.note.unwrap().contains("line 1 column 5"));
         // Nested deeper than a parser goes: text, and no stack used up.
@@ -430,15 +446,20 @@ mod tests {
         assert!(text.ends_with("  gain\n"));
         // Laid out, it is sixty times as long.
         let nested = format!("{}1{}", "[".repeat(120), "]".repeat(120));
-        let preview = of("application/json", nested.as_bytes(), View::Fitting, 1000);
+        let preview = of(
+            "application/json",
+            nested.as_bytes(),
+            PreviewMode::Formatted,
+            1000,
+        );
         assert!(preview.name == "JSON" && preview.text.0.len() < 2000 && preview.note.is_some());
         for large in [
             vec![0; 1 << 20],
             vec![b'x'; 1 << 20],
             "é".repeat(1 << 19).into_bytes(),
         ] {
-            for view in [View::Fitting, View::Text, View::Hex] {
-                let preview = of("application/json", &large, view, 1000);
+            for mode in [PreviewMode::Formatted, PreviewMode::Text, PreviewMode::Hex] {
+                let preview = of("application/json", &large, mode, 1000);
                 assert!(
                     preview.text.0.len() < 2000,
                     "{} {}",
@@ -455,7 +476,7 @@ mod tests {
         let preview = of(
             "text/plain",
             b"</code><script>&amp; \"'",
-            View::Fitting,
+            PreviewMode::Formatted,
             1000,
         );
         assert_eq!(
@@ -463,14 +484,14 @@ mod tests {
             "&#60;/code&#62;&#60;script&#62;&#38;amp; \"'"
         );
         for value in ["<".repeat(400), "&".repeat(5000), "[\"<\"]".repeat(300)] {
-            let preview = of("text/plain", value.as_bytes(), View::Fitting, 1000);
+            let preview = of("text/plain", value.as_bytes(), PreviewMode::Formatted, 1000);
             let sent = preview.text.to_string();
             assert!(
                 (990..=1000).contains(&sent.len()) && preview.note.is_some(),
                 "{} bytes",
                 sent.len()
             );
-            assert_eq!(super::Verbatim::weight(&preview.text.0), sent.len());
+            assert_eq!(super::Verbatim::escaped_len(&preview.text.0), sent.len());
         }
     }
 

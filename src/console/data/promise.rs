@@ -1,28 +1,28 @@
-//! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of
-//! two writers at once.
+//! Describes a bucket's guarantees in plain language: when a write is confirmed, what a read may
+//! miss, and how concurrent writes are settled.
 
 use ringfort_base::units;
 use ringfort_proto::kv::bucket::{Definition, Kind};
 
-/// What a definition promises, a sentence for each question.
+/// The guarantees of a bucket's definition, as sentences for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
     pub ack: String,
     /// What a read may miss.
     pub read: String,
-    /// What becomes of two writers at once.
+    /// How concurrent writes of one key are settled.
     pub writers: &'static str,
     /// What a network split does, if the bucket needs a majority.
     pub split: Option<&'static str>,
-    /// How long a value lives.
-    pub life: String,
-    /// What it survives, in a phrase.
+    /// When a value expires.
+    pub expiry: String,
+    /// Which machines may fail without a loss of data, as a phrase.
     pub survives: String,
-    /// Whether a read may miss what was acked.
+    /// Whether a read may miss a confirmed write.
     pub weak: bool,
 }
 
-/// Puts a definition into words.
+/// Describes the guarantees of a definition.
 pub fn of(definition: &Definition) -> Promise {
     let Definition {
         kind,
@@ -58,20 +58,21 @@ pub fn of(definition: &Definition) -> Promise {
         split: kind.is_strong().then_some(
             "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
         ),
-        life: match life(ttl_ms) {
+        expiry: match describe_ttl(ttl_ms) {
             None if kind == Kind::Register => "An id and its last state stay until the register is removed.".to_owned(),
             None if kind == Kind::File => "A file stays until it is deleted. It cannot have a time to live.".to_owned(),
             None if kind == Kind::Queue => "A job stays until it is done. A dead job stays until somebody retries or drops it.".to_owned(),
             None if kind == Kind::Strong => "A value stays until it is deleted. It cannot have a time to live.".to_owned(),
             None => "A value stays until it is deleted.".to_owned(),
-            Some(life) => format!("A value is deleted {life} after it was written."),
+            Some(ttl) => format!("A value is deleted {ttl} after it was written."),
         },
         survives: survives(n, w),
         weak,
     }
 }
 
-/// Which machines may fail without the loss of a confirmed write; they must first be there.
+/// Describes which machines may fail without the loss of a confirmed write, provided that the
+/// cluster has `n` machines.
 fn survives(n: u8, w: u8) -> String {
     match w.saturating_sub(1) {
         0 => "none for certain".to_owned(),
@@ -80,8 +81,8 @@ fn survives(n: u8, w: u8) -> String {
     }
 }
 
-/// `30 days`; `None` for ever.
-pub fn life(ttl_ms: Option<u64>) -> Option<String> {
+/// Formats a time to live, such as `30 days`. Returns `None` if values never expire.
+pub fn describe_ttl(ttl_ms: Option<u64>) -> Option<String> {
     ttl_ms.map(|ms| {
         if ms < 1000 {
             format!("{ms} ms")
@@ -91,8 +92,8 @@ pub fn life(ttl_ms: Option<u64>) -> Option<String> {
     })
 }
 
-/// What becomes of two writers at once, in a word or two.
-pub fn kind_words(kind: Kind) -> &'static str {
+/// Describes in a few words how a kind of bucket settles concurrent writes.
+pub fn describe_kind(kind: Kind) -> &'static str {
     match kind {
         Kind::Siblings => "both values are kept",
         Kind::Lww => "the later one stays",
@@ -110,7 +111,7 @@ mod tests {
     use ringfort_proto::kv::bucket::Definition;
 
     #[test]
-    fn weak_is_said_where_a_read_may_miss_an_ack_and_nowhere_else() {
+    fn a_bucket_is_weak_only_if_a_read_may_miss_an_ack() {
         let strong = of(&Definition::default());
         assert!(
             !strong.weak

@@ -34,7 +34,7 @@ use ringfort_runtime::error::NodeError;
 pub const PUT: &str = "/data/{bucket}/put-job";
 pub const CHANGE_JOBS: &str = "/data/{bucket}/jobs";
 
-/// A job with every byte escaped, and the small fields.
+/// The largest form: a job with every byte escaped, and the small fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
 /// The target number of jobs per page. A page lists whole groups, so it requests fewer groups until
@@ -135,8 +135,11 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", listing.name());
     // A search reads the whole queue, which is too much for each update.
-    let mut page =
-        if is_search { Page::new } else { Page::live }(node, visit, Section::App, &bucket);
+    let mut page = if is_search {
+        Page::new(node, visit, Section::App, &bucket)
+    } else {
+        Page::live(node, visit, Section::App, &bucket)
+    };
     if listing == Listing::Group && query.text("find")?.is_some() {
         page.here = format!("{url}?group={}", show::escaped(group));
     }
@@ -195,7 +198,7 @@ impl QueuePage {
 }
 
 /// Redirects to the list that the form was sent from, or to the group of a new job.
-fn see_list(bucket: &str, form: &Form, done: &str) -> Response {
+fn redirect_to_list(bucket: &str, form: &Form, done: &str) -> Response {
     let list = match form.given("show") {
         Some(show) => format!("show={}", show::escaped(show)),
         None => format!("group={}", show::escaped(form.text("group"))),
@@ -235,7 +238,7 @@ pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
             .audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key)
             .await;
     }
-    Ok(see_list(&bucket, &form, "put"))
+    Ok(redirect_to_list(&bucket, &form, "put"))
 }
 
 /// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value
@@ -272,6 +275,6 @@ pub async fn change_jobs(State(node): State<Node>, visit: Visit, uri: Uri, form:
         JobsChanged { jobs: 0, .. } => Err(refusal(
             "the job has changed since this page was loaded; nothing was done",
         )),
-        JobsChanged { .. } => Ok(see_list(&bucket, &form, name)),
+        JobsChanged { .. } => Ok(redirect_to_list(&bucket, &form, name)),
     }
 }

@@ -1,5 +1,5 @@
-//! `/data/{bucket}/fields`: edits a record of a map field by field, so that what others change
-//! meanwhile stays.
+//! `/data/{bucket}/fields`: edits a record of a map field by field, so that concurrent changes of
+//! other fields are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ use crate::page::{self, Answer, Page, Section, Visit};
 use ringfort_runtime::control::edits::ManualChange;
 
 pub const PATH: &str = "/data/{bucket}/fields";
-/// Of the rows of one page. The last form reaches any other field by its name.
+/// The size budget for the rows of one page. The last form reaches any other field by its name.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 const ROW_BYTES: usize = 1000;
 /// A longer value is shown in part, and can only be replaced.
@@ -41,43 +41,45 @@ const VALUE_BYTES_MAX: usize = 500;
 
 #[derive(Template)]
 #[template(path = "data/record.html")]
-struct Record {
+struct RecordPage {
     page: Page,
     bucket: String,
     bucket_url: String,
     key: String,
     key_url: String,
     url: String,
-    rows: Vec<Row>,
-    /// Fields for which the page has no room.
+    rows: Vec<FieldRow>,
+    /// The number of fields for which the page has no room.
     left_out: u64,
     notice: Option<Notice>,
-    /// Makes a form that is sent twice count once.
+    /// Part of the idempotency key, so that a form that is submitted twice is applied once.
     visit_id: u64,
     /// The field whose removal is to be confirmed.
     to_remove: Option<String>,
 }
 
-struct Row {
+struct FieldRow {
     pointer: String,
     name: String,
     /// `counter`, `set`, `text` or `json`.
     kind: &'static str,
     shown: String,
-    /// What an input can hold and give back unchanged.
+    /// The value for the input, or empty if an input could not send it back unchanged.
     editable: String,
-    /// Of the whole value, so that a save notices a newer one.
+    /// The digest of the whole value, by which a save detects a concurrent change.
     digest: String,
     is_strong: bool,
 }
 
-fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<Row>) {
+fn collect_rows(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<FieldRow>) {
     let members = serde_json::from_str::<BTreeMap<String, &RawValue>>(json).unwrap_or_default();
     if !members.is_empty() || path.is_empty() {
-        return members.into_iter().for_each(|(name, value)| {
-            collect(&[path, &[name]].concat(), value.get(), strong, rows)
-        });
+        for (name, value) in members {
+            collect_rows(&[path, &[name]].concat(), value.get(), strong, rows);
+        }
+        return;
     }
+
     let text = serde_json::from_str::<String>(json).ok();
     let value = text.as_deref().unwrap_or(json);
     let kind = match json.parse::<i128>() {
@@ -89,7 +91,8 @@ fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Ve
     let is_editable = ["text", "json"].contains(&kind)
         && value.len() <= VALUE_BYTES_MAX
         && !value.contains(char::is_control);
-    rows.push(Row {
+
+    rows.push(FieldRow {
         pointer: pointer::join(path),
         name: data::shown_short(path.join("/").as_bytes()),
         kind,
@@ -104,23 +107,27 @@ fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Ve
     });
 }
 
-/// Says which strong fields a read lacks.
+/// Returns a warning that names the strong fields which a read could not get.
 pub fn unavailable(value: Option<&Value>) -> Option<Notice> {
-    let names = Some(value?.unavailable.join(", ")).filter(|names| !names.is_empty())?;
+    let names = value?.unavailable.join(", ");
+    if names.is_empty() {
+        return None;
+    }
+
     Some(Notice {
         kind: "warn",
         text: format!("Too few machines answer, so these strong fields are left out: {names}."),
     })
 }
 
-fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
+fn parse_url(uri: &Uri) -> Result<(String, Key, Query), Problem> {
     let query = Query::parse(uri, &["k", "done"])?;
     Ok((data::bucket_of(uri)?, data::key_of(&query)?, query))
 }
 
-impl Record {
-    /// This field, or all fields within it.
-    fn named_rows(&self, field: &str) -> Vec<&Row> {
+impl RecordPage {
+    /// Returns the row of this field, or the rows of all fields within it.
+    fn named_rows(&self, field: &str) -> Vec<&FieldRow> {
         let Ok(path) = pointer::of_field(field) else {
             return Vec::new();
         };
@@ -143,6 +150,7 @@ impl Record {
         }) {
             return Ok(());
         }
+
         let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
                       their change";
         Err(
@@ -153,12 +161,13 @@ impl Record {
 
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
         let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
+
         let mut rows = Vec::new();
         let json = value
             .as_ref()
             .and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
         let id = node.control.local_bucket(&bucket)?.id;
-        collect(
+        collect_rows(
             &[],
             &String::from_utf8_lossy(json.map_or(&[], |json| json)),
             &node.control.state().schema(id).strong,
@@ -179,6 +188,7 @@ impl Record {
             bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
             bytes <= ROWS_BYTES_MAX
         });
+
         Ok(Self {
             page: Page::new(
                 node,
@@ -201,7 +211,7 @@ impl Record {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (bucket, key, query) = subject(&uri)?;
+    let (bucket, key, query) = parse_url(&uri)?;
     if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
         || Flow::of(&node, &bucket).mirror.is_some()
     {
@@ -211,7 +221,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             key.as_bytes(),
         )));
     }
-    let mut record = Record::of(&node, &visit, bucket, &key).await?;
+
+    let mut record = RecordPage::of(&node, &visit, bucket, &key).await?;
     if let Some(done) = query.text("done")? {
         let text = if done == "same" {
             "Nothing was changed."
@@ -226,18 +237,19 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&record)
 }
 
-/// The patch that a form means.
+/// Builds the patch that a form requests.
 fn patch(form: &Form) -> Result<Patch, String> {
     let value = form.text("value").trim();
     let text = json!(form.text("value"));
     let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
+
     let operation = match form.text("do") {
         _ if form.text("field").is_empty() => return Err("name the field".to_owned()),
         "add" => json!({ "add": value.parse::<i64>().map_err(|_none| "type a whole number to add, such as 1 or -5")? })
             .to_string(),
         "put" | "take" if value.is_empty() => return Err("type the element".to_owned()),
         "put" => format!("{{\"put\":[{text}]}}"),
-        // The page cannot tell 5 from "5".
+        // The page shows 5 and "5" alike, so remove both.
         "take" if is_json && !value.starts_with(['[', '{', 'n']) => format!("{{\"remove\":[{text},{value}]}}"),
         "take" => format!("{{\"remove\":[{text}]}}"),
         "text" => format!("{{\"set\":{text}}}"),
@@ -246,16 +258,17 @@ fn patch(form: &Form) -> Result<Patch, String> {
         "remove" => json!({ "remove": true }).to_string(),
         _ => return Err("choose what to do with the field".to_owned()),
     };
+
     Patch::of_operations(format!("{{{}:{operation}}}", json!(form.text("field"))).as_bytes())
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
-    let (bucket, key, _) = subject(&uri)?;
+    let (bucket, key, _) = parse_url(&uri)?;
     if form.text("do") == "ask" {
         let to_remove = Some(form.text("field").to_owned());
-        return page::render(&Record {
+        return page::render(&RecordPage {
             to_remove,
-            ..Record::of(&node, &visit, bucket, &key).await?
+            ..RecordPage::of(&node, &visit, bucket, &key).await?
         });
     }
 
@@ -278,7 +291,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let patch =
         patch(&form).map_err(|why| Problem::from(NodeError::BadPatch(why)).in_field("value"))?;
     if form.has("digest") {
-        Record::of(&node, &visit, bucket.clone(), &key)
+        RecordPage::of(&node, &visit, bucket.clone(), &key)
             .await?
             .check_not_stale(&form)?;
     }

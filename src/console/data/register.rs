@@ -1,5 +1,5 @@
-//! The pages of a register, in place of those of keys: its ids with their holders, and one id with
-//! its present and refused states side by side.
+//! The pages that a register has instead of those of keys: the list of its ids with their holders,
+//! and one id with its present and refused states side by side.
 
 use askama::Template;
 use axum::extract::State;
@@ -7,8 +7,8 @@ use axum::http::Uri;
 use futures_util::{StreamExt, stream};
 
 use crate::data::preview;
-use crate::data::preview::{Preview, View};
-use crate::data::survey::AT_ONCE;
+use crate::data::preview::{Preview, PreviewMode};
+use crate::data::survey::CONCURRENCY_MAX;
 use crate::data::table::{Entry, Table};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
@@ -32,16 +32,16 @@ pub const RESTORE: &str = "/data/{bucket}/restore";
 pub const FREE: &str = "/data/{bucket}/free";
 pub const DISCARD: &str = "/data/{bucket}/discard";
 
-/// These four keep a page within 150 KiB, also with ids of 1 KiB.
+/// This limit and the next three keep a page within 150 KiB, even with ids of 1 KiB.
 const TABLE_BYTES_MAX: usize = 56 * 1024;
 const REFUSED_LISTED: usize = 8;
 const REFUSED_COMPARED: usize = 5;
 const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
 
-/// The list reads no larger state.
+/// The list does not read a state that is larger than this.
 const LISTED_STATE_BYTES_MAX: u64 = 64 * 1024;
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("made", "The register is made."),
     ("restore", "The state is restored, and the id is free."),
     ("free", "The id is free."),
@@ -50,7 +50,7 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "data/register.html")]
-struct Ids {
+struct IdListPage {
     page: Page,
     bucket: String,
     url: String,
@@ -73,7 +73,7 @@ struct Link {
 
 #[derive(Template)]
 #[template(path = "data/register_id.html")]
-struct OneId {
+struct IdPage {
     page: Page,
     bucket: String,
     bucket_url: String,
@@ -89,7 +89,7 @@ struct OneId {
     may_operate: bool,
 }
 
-pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+pub async fn is_register(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::Register)
 }
 
@@ -112,14 +112,16 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let [prefix, after] =
         ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
     let by = query.text("by")?.unwrap_or_default().trim().to_owned();
+
     let url = data::bucket_url(&bucket);
-    let here = format!(
+    let list_url = format!(
         "{url}?prefix={}&by={}",
         data::escape(&prefix),
         show::escaped(&by)
     );
     let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
-    let first = (!after.is_empty()).then(|| here.clone());
+    let first = (!after.is_empty()).then(|| list_url.clone());
+
     let filter = Filter {
         prefix,
         after,
@@ -128,30 +130,30 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     };
     let (ids, next) = node.registers.list(&bucket, filter).await?;
     let states = stream::iter(ids.clone()).map(|view| state_of(node, &bucket, view));
-    let states: Vec<_> = states.buffered(AT_ONCE).collect().await;
+    let states: Vec<_> = states.buffered(CONCURRENCY_MAX).collect().await;
     let table = Table::of(&bucket, &states, None, TABLE_BYTES_MAX);
     let next = if table.rows.len() < ids.len() {
         table.rows.last().map(|row| row.listed.key.clone())
     } else {
         next
     };
+
     let refused_after = query.text("refused")?.unwrap_or_default();
     let (refused, more) = node
         .registers
         .refused(&bucket, None, refused_after, REFUSED_LISTED)
         .await?;
-    let linked = |it: RefusedView| {
-        (
-            link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())),
-            it,
-        )
+    let linked = |view: RefusedView| {
+        let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
+        (link(&bucket, &id), view)
     };
-    page::render(&Ids {
+
+    page::render(&IdListPage {
         page: Page::new(node, visit, Section::Data, bucket.clone()),
-        done: page::done_of(&query, DONE)?,
-        next: next.map(|next| format!("{here}&after={}", data::escape(&next))),
+        done: page::done_of(&query, SUCCESS_MESSAGES)?,
+        next: next.map(|next| format!("{list_url}&after={}", data::escape(&next))),
         refused: refused.into_iter().map(linked).collect(),
-        more_refused: more.map(|more| format!("{here}&refused={}", show::escaped(&more))),
+        more_refused: more.map(|more| format!("{list_url}&refused={}", show::escaped(&more))),
         prefix: typed,
         bucket,
         url,
@@ -162,7 +164,8 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     })
 }
 
-/// One state that cannot be read must not hide the holders of all ids.
+/// Reads an id's state for the table. An error becomes a remark, so that it does not hide the
+/// holders of all ids.
 async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
     let key = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
     let listed = Listed {
@@ -170,6 +173,7 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
         size: view.size.unwrap_or(0),
         at_ms: 0,
     };
+
     match view.size {
         None => return Entry::of(listed, None),
         Some(size) if size > LISTED_STATE_BYTES_MAX => {
@@ -177,6 +181,7 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
         }
         Some(_) => {}
     }
+
     match async { node.registers.look_up(bucket, &Key::new(key)?).await }.await {
         Ok((_, Some(state))) => Entry::of_body(listed, &state.content_type, &state.body.0),
         Ok((_, None)) => Entry::of(listed, None),
@@ -185,7 +190,7 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
 }
 
 /// `GET /data/{bucket}/key` of a register.
-pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["k", "after", "done"])?;
     let id = data::key_of(&query)?;
     let after = query.text("after")?.unwrap_or_default();
@@ -194,6 +199,7 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let (listed, next) = registers
         .refused(&bucket, Some(&id), after, REFUSED_COMPARED)
         .await?;
+
     let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
     let preview = |state: Stored| {
         let content_type = coding::split(&state.content_type).0;
@@ -201,25 +207,31 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
         preview::of(
             content_type,
             &state.body.0,
-            if is_picture { View::Hex } else { View::Fitting },
+            if is_picture {
+                PreviewMode::Hex
+            } else {
+                PreviewMode::Formatted
+            },
             bytes_max,
         )
     };
+
     let mut refused = Vec::new();
-    for one in listed {
-        match registers.refused_state(&bucket, &id, &one.name).await {
+    for entry in listed {
+        match registers.refused_state(&bucket, &id, &entry.name).await {
             Ok((view, state)) => refused.push((view, preview(state))),
-            // Somebody has just discarded it.
+            // The state was discarded after it was listed.
             Err(NodeError::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    page::render(&OneId {
+
+    page::render(&IdPage {
         page: Page::new(node, visit, Section::Data, data::shown_short(id.as_bytes())),
         bucket_url: data::bucket_url(&bucket),
         id: data::shown(id.as_bytes()),
         escaped: data::escape(id.as_bytes()),
-        done: page::done_of(&query, DONE)?,
+        done: page::done_of(&query, SUCCESS_MESSAGES)?,
         present: present.map(preview),
         is_later: !after.is_empty(),
         next: next.map(|next| show::escaped(&next)),
@@ -231,16 +243,21 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 }
 
 /// `POST` of [`RESTORE`], [`FREE`] and [`DISCARD`].
-pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn submit_action(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
     let id = data::key_of(&Query::parse(&uri, &["k"])?)?;
+
     let registers = &node.registers;
     let caller = &visit.caller;
     let kept = form.text("kept");
-    let seen = Some(form.text("etag")).filter(|etag| !etag.is_empty());
+    let shown_etag = Some(form.text("etag")).filter(|etag| !etag.is_empty());
     let done = match action.as_str() {
-        "restore" => registers.restore(caller, &bucket, &id, kept, seen).await,
+        "restore" => {
+            registers
+                .restore(caller, &bucket, &id, kept, shown_etag)
+                .await
+        }
         "free" => registers.free(caller, &bucket, &id).await,
         _ => registers.discard(caller, &bucket, &id, kept).await,
     };

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::edit;
 use crate::data::flow::Flow;
-use crate::data::survey::AT_ONCE;
+use crate::data::survey::CONCURRENCY_MAX;
 use crate::data::table::{Entry, Table};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
@@ -28,14 +28,14 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
-/// A page of the longest keys in base64, with their states.
+/// The largest form: a page of the longest keys in base64, with their states.
 pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
-/// No delete begins later, so that the report arrives before a proxy gives up.
+/// No delete starts after this time, so that the report arrives before a proxy times out.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Template)]
 #[template(path = "data/selection.html")]
-struct Selection {
+struct SelectionPage {
     page: Page,
     bucket: String,
     url: String,
@@ -48,15 +48,15 @@ struct Selection {
     /// Selected keys that no longer have a value.
     gone: u64,
     deleted: u64,
-    failures: Vec<Failure>,
+    failures: Vec<DeleteFailure>,
 }
 
-struct Failure {
+struct DeleteFailure {
     key: Key,
     problem: Problem,
 }
 
-impl Failure {
+impl DeleteFailure {
     fn is_unknown(&self) -> bool {
         self.problem.status == StatusCode::GATEWAY_TIMEOUT
     }
@@ -66,6 +66,7 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let bucket = data::bucket_of(&uri)?;
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
+
     let selected = form
         .all("k")
         .map(bytes_of)
@@ -78,7 +79,8 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         let why = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
         return Err(Problem::bad_request("bad_form", why).into());
     }
-    let selection = Selection {
+
+    let selection = SelectionPage {
         page: Page::new(&node, &visit, Section::Data, "Delete keys"),
         url: data::bucket_url(&bucket),
         back: form.text("back").to_owned(),
@@ -91,27 +93,27 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         failures: Vec::new(),
     };
     if confirmed.is_empty() {
-        selection.ask(&node, selected).await
+        selection.show_confirmation(&node, selected).await
     } else {
-        selection.carry_out(&node, &visit, confirmed).await
+        selection.delete_confirmed(&node, &visit, confirmed).await
     }
 }
 
-fn damaged() -> Problem {
+fn malformed_selection() -> Problem {
     Problem::bad_request("bad_form", "the selection is damaged; nothing was changed")
 }
 
 fn bytes_of(base64: &str) -> Result<Vec<u8>, Problem> {
-    codec::from_base64url(base64).ok_or_else(damaged)
+    codec::from_base64url(base64).ok_or_else(malformed_selection)
 }
 
 fn key_and_state(seen: &str) -> Result<(Vec<u8>, String), Problem> {
-    let (key, state) = seen.split_once('.').ok_or_else(damaged)?;
+    let (key, state) = seen.split_once('.').ok_or_else(malformed_selection)?;
     Ok((bytes_of(key)?, state.to_owned()))
 }
 
-impl Selection {
-    async fn ask(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> Answer {
+impl SelectionPage {
+    async fn show_confirmation(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> Answer {
         let bucket = self.bucket.as_str();
         let read = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
@@ -127,14 +129,17 @@ impl Selection {
                     .map(|entry| (entry, seen)),
             )
         };
+
         let all: Vec<_> = stream::iter(keys)
             .map(read)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENCY_MAX)
             .try_collect()
             .await?;
+
         let gone = all.iter().filter(|it| it.is_none()).count() as u64;
         let (entries, seen): (Vec<_>, Vec<_>) = all.into_iter().flatten().unzip();
-        // No key may be deleted unseen, and all fitted on the page before.
+        // The table has no size limit, because the user must see every key before it is deleted.
+        // All of them fitted on the previous page.
         let table = Table::of(bucket, &entries, None, usize::MAX);
         page::render(&Self {
             table,
@@ -144,7 +149,7 @@ impl Selection {
         })
     }
 
-    async fn carry_out(
+    async fn delete_confirmed(
         self,
         node: &Node,
         visit: &Visit,
@@ -154,12 +159,13 @@ impl Selection {
         for (key, state) in confirmed {
             keys.push((Key::new(key).map_err(NodeError::from)?, state));
         }
+
         let bucket = self.bucket.as_str();
-        let until = SteadyTime::now() + DELETING_TIME_MAX;
+        let deadline = SteadyTime::now() + DELETING_TIME_MAX;
         let delete = |(key, state): (Key, String)| async move {
-            if SteadyTime::now() >= until {
+            if SteadyTime::now() >= deadline {
                 let why = "it was not tried, because the others took too long";
-                return Some(Failure {
+                return Some(DeleteFailure {
                     key,
                     problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why),
                 });
@@ -167,16 +173,18 @@ impl Selection {
             let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state))
                 .await
                 .err()?;
-            Some(Failure {
+            Some(DeleteFailure {
                 key,
                 problem: data::explain_conflict(error, "somebody changed it after you were asked"),
             })
         };
+
         let outcomes: Vec<_> = stream::iter(keys)
             .map(delete)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENCY_MAX)
             .collect()
             .await;
+
         let deleted = outcomes.iter().filter(|it| it.is_none()).count() as u64;
         let failures: Vec<_> = outcomes.into_iter().flatten().collect();
         match failures.iter().map(|it| it.problem.status).max() {

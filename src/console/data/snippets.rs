@@ -1,45 +1,46 @@
-//! How programs reach one key: code that works when pasted. Address and key are percent-encoded, so
-//! that no quoting of any language meets a byte of them; the token comes from the environment,
-//! never into a file. So does an address that is too long to be read: it stands on the page once,
-//! not in every program.
+//! Example programs that read and write one key, and work when pasted. The bucket and the key are
+//! percent-encoded, so they need no quoting in any language. The token comes from the environment,
+//! so it never lands in a file. So does a URL that is too long to read, which then appears on the
+//! page only once.
 
 use crate::data;
 
-/// What the files under `templates/snippets` ask, so that each of them is a program as it stands.
+/// The URL in the files under `templates/snippets`. It is a real URL, so that each file is a valid
+/// program.
 const PLACEHOLDER: &str = "http://127.0.0.1:7480/v1/kv/bucket/key";
-/// The host and port in it.
+/// The host and port of [`PLACEHOLDER`].
 const PLACEHOLDER_HOST: &str = "127.0.0.1:7480";
-/// The path in it.
+/// The path of [`PLACEHOLDER`].
 const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
-/// Letters of an address that a program is shown with: a screen's line or two.
-const ADDRESS_LETTERS_MAX: usize = 512;
+/// The longest URL that is written into the programs. A longer one goes into the environment.
+const URL_BYTES_MAX: usize = 512;
 
-/// Code for one key.
+/// The example programs for one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snippets {
-    /// Where the address is long: what is said to the shell first.
+    /// The shell command that sets `KEY_URL`, if the URL is long.
     pub export: Option<String>,
     pub programs: Vec<Snippet>,
 }
 
-/// One language.
+/// The example programs in one language.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snippet {
-    /// For an element's id.
+    /// The language's part in the ids of HTML elements.
     pub id: &'static str,
     pub language: &'static str,
-    /// What it needs besides itself.
+    /// What must be installed to run the programs.
     pub needs: &'static str,
     pub read: String,
     pub write: String,
 }
 
-/// Where a key is, for a program to ask.
+/// The URL of a key in the API.
 struct Address {
     origin: String,
     path: String,
-    /// As a socket wants it.
+    /// The host with its port, for a program that opens a socket.
     host: String,
 }
 
@@ -51,7 +52,7 @@ impl Address {
             data::escape(key)
         );
         let host = origin.split_once("://").map_or(origin, |(_, host)| host);
-        // A socket wants the port that an address may leave out.
+        // A socket needs the port, which a URL may omit.
         let port = if host.ends_with(']') || !host.contains(':') {
             ":80"
         } else {
@@ -65,16 +66,16 @@ impl Address {
     }
 
     fn is_short(&self) -> bool {
-        self.origin.len() + self.path.len() <= ADDRESS_LETTERS_MAX
+        self.origin.len() + self.path.len() <= URL_BYTES_MAX
     }
 
-    /// What is said to the shell first, where the address is long.
+    /// Returns the shell command that sets `KEY_URL`, if the URL is long.
     fn export(&self) -> Option<String> {
         (!self.is_short()).then(|| format!("export KEY_URL='{}{}'", self.origin, self.path))
     }
 
-    /// Puts the address into a program; a long one is found in the environment, as `environment`
-    /// says it.
+    /// Writes the URL into a program. A long URL is replaced by `environment`, the language's
+    /// expression that reads `KEY_URL`.
     fn fill(&self, program: &str, environment: &str) -> String {
         let Self { origin, path, host } = self;
         let program = if self.is_short() {
@@ -92,18 +93,19 @@ impl Address {
     }
 }
 
-/// Code for one key in every language.
+/// Returns the example programs for one key in every language.
 pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     let address = Address::of(origin, bucket, key);
     let fill = |program: &str, environment: &str| address.fill(program, environment);
     let tls = origin.starts_with("https:");
-    // Clients take a path's dots for a way up, however they are written; what can be told not to is
-    // told.
-    let dots = key == b"." || key == b"..";
+
+    // Clients resolve `.` and `..` in a path even if they are encoded. curl has an option against
+    // that, but `fetch` has none.
+    let is_dot_segment = key == b"." || key == b"..";
     let curl = |program: &str| {
         fill(program, "\"$KEY_URL\"").replace(
             "curl -sS",
-            if dots {
+            if is_dot_segment {
                 "curl -sS --path-as-is"
             } else {
                 "curl -sS"
@@ -111,12 +113,13 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         )
     };
     let script = |program| {
-        if dots {
-            DOTS.to_owned()
+        if is_dot_segment {
+            DOT_SEGMENT_NOTE.to_owned()
         } else {
             fill(program, "process.env.KEY_URL")
         }
     };
+
     let snippet = |id, language, needs, read, write| Snippet {
         id,
         language,
@@ -167,6 +170,7 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         ),
         rust_snippet(&address, tls),
     ];
+
     Snippets {
         export: address.export(),
         programs,
@@ -206,10 +210,10 @@ fn rust_snippet(address: &Address, tls: bool) -> Snippet {
     }
 }
 
-/// Said instead of code that cannot work.
-const DOTS: &str = "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
+/// Replaces the JavaScript programs for the keys `.` and `..`.
+const DOT_SEGMENT_NOTE: &str = "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
 
-/// Lines that import a file into a bucket.
+/// Returns the shell commands that import a file into a bucket.
 pub fn import(origin: &str, bucket: &str) -> String {
     let name = data::escape(bucket.as_bytes());
     format!(

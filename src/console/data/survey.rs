@@ -15,10 +15,11 @@ use ringfort_node::Node;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 
-/// Reads or writes of one page that run at a time. They leave room for the requests of devices.
-pub const AT_ONCE: usize = 8;
+/// The reads or writes that one page runs concurrently. The limit leaves room for the requests of
+/// devices.
+pub const CONCURRENCY_MAX: usize = 8;
 
-/// It is checked after each list of [`LIST_PAGE_MAX`] keys.
+/// The limits of a survey. They are checked after each list of [`LIST_PAGE_MAX`] keys.
 #[derive(Clone, Copy)]
 pub struct Budget {
     pub keys: u64,
@@ -26,22 +27,23 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Small, because the first page of every table pays it.
+    /// The budget for a count. It is small, because the first page of every table spends it.
     pub const COUNT: Self = Self {
         keys: 10_000,
         ms: 300,
     };
-    /// As long as a person waits for a click.
+    /// The budget for finding the newest keys: about as long as a user waits after a click.
     pub const NEWEST: Self = Self {
         keys: 100_000,
         ms: 2000,
     };
 }
 
+/// The keys that a survey covers.
 #[derive(Clone, Copy)]
-pub enum Among<'a> {
-    /// Read from the last key back, because keys with a time or a serial number have their newest
-    /// there.
+pub enum KeyScope<'a> {
+    /// The keys with a prefix. They are read backward, because keys that contain a time or a serial
+    /// number have their newest at the end.
     Prefix(&'a [u8]),
     Matches(&'a Filter<'a>),
 }
@@ -49,13 +51,13 @@ pub enum Among<'a> {
 #[derive(Default)]
 pub struct Survey {
     pub count: u64,
-    /// False if the budget ended it.
-    pub is_whole: bool,
-    /// The latest first: a page, and one more if there is one.
+    /// False if the budget ran out before all keys were read.
+    pub is_complete: bool,
+    /// The newest keys, latest first: one page, and one more key if there is one.
     pub newest: Vec<Listed>,
 }
 
-impl Among<'_> {
+impl KeyScope<'_> {
     async fn page(
         self,
         node: &Node,
@@ -98,24 +100,26 @@ impl Survey {
     pub async fn of(
         node: &Node,
         bucket: &str,
-        among: Among<'_>,
+        scope: KeyScope<'_>,
         budget: Budget,
         older_than: Option<(u64, &[u8])>,
     ) -> Result<Self, NodeError> {
-        let until = SteadyTime::now() + Duration::from_millis(budget.ms);
+        let deadline = SteadyTime::now() + Duration::from_millis(budget.ms);
         let mut survey = Self::default();
         let mut after = None;
         loop {
-            let Page { mut keys, next } = Box::pin(among.page(node, bucket, after)).await?;
+            let Page { mut keys, next } = Box::pin(scope.page(node, bucket, after)).await?;
             survey.count += keys.len() as u64;
+
             keys.retain(|it| older_than.is_none_or(|end| (it.at_ms, it.key.as_slice()) < end));
             survey.newest.append(&mut keys);
             survey
                 .newest
                 .sort_by_cached_key(|it| Reverse((it.at_ms, it.key.clone())));
             survey.newest.truncate(PAGE_ROWS_MAX + 1);
-            survey.is_whole = next.is_none();
-            if survey.is_whole || survey.count >= budget.keys || SteadyTime::now() >= until {
+
+            survey.is_complete = next.is_none();
+            if survey.is_complete || survey.count >= budget.keys || SteadyTime::now() >= deadline {
                 return Ok(survey);
             }
             after = next;
@@ -130,20 +134,21 @@ impl Survey {
         limit: usize,
     ) -> Result<Vec<Entry>, NodeError> {
         let mut bytes = 0;
-        let mut wanted = self.newest.clone();
-        wanted.truncate(limit);
-        wanted.retain(|listed| {
+        let mut to_read = self.newest.clone();
+        to_read.truncate(limit);
+        to_read.retain(|listed| {
             let fits = bytes < PAGE_VALUE_BYTES;
             bytes += listed.size;
             fits
         });
+
         let read = |listed: Listed| async move {
             let entry = Entry::read(node, bucket, listed.key.clone()).await?;
             Ok::<_, NodeError>(entry.unwrap_or_else(|| Entry::of(listed, None)))
         };
-        stream::iter(wanted)
+        stream::iter(to_read)
             .map(read)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENCY_MAX)
             .try_collect()
             .await
     }

@@ -27,16 +27,16 @@ const INNER_FIELDS_MAX: usize = 12;
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
 const UNPACKED_BYTES_MAX: usize = 64 * 1024;
 const NAME_BYTES_MAX: usize = 256;
-/// Of a field or its name. A value without fields gets twice as many.
-const LETTERS_MAX: usize = 40;
-/// The markup of a row and of a cell.
+/// The characters shown of a field or its name. A value without fields gets twice as many.
+const CHARS_MAX: usize = 40;
+/// The estimated sizes of the markup of a row and of a cell.
 const ROW_BYTES: usize = 380;
 const CELL_BYTES: usize = 21;
 
 #[derive(Clone, Default)]
 pub struct Cell {
     pub text: String,
-    /// It describes the value, and is not a part of it.
+    /// Whether the text describes the value instead of quoting it.
     pub is_remark: bool,
     is_number: bool,
 }
@@ -45,14 +45,15 @@ pub struct Cell {
 pub struct Entry {
     pub listed: Listed,
     siblings: usize,
-    /// By path, in their written order. A value that is no JSON object has the empty path.
+    /// The cells by path, in their written order. A value that is no JSON object has the empty
+    /// path.
     fields: Vec<(Vec<String>, Cell)>,
 }
 
 #[derive(Default)]
 pub struct Table {
     pub headings: Vec<Heading>,
-    pub rows: Vec<Row>,
+    pub rows: Vec<KeyRow>,
     /// Some fields have no column.
     pub is_narrowed: bool,
 }
@@ -63,7 +64,7 @@ pub struct Heading {
     pub has_numbers: bool,
 }
 
-pub struct Row {
+pub struct KeyRow {
     pub listed: Listed,
     pub url: String,
     pub key: String,
@@ -83,24 +84,28 @@ impl Cell {
         }
     }
 
-    fn of(json: &str, letters_max: usize) -> Self {
+    fn of(json: &str, chars_max: usize) -> Self {
         if json == "null" {
             return Self::remark(json);
         }
+
         let whole = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| {
             json.lines()
                 .map(str::trim)
-                .take(letters_max)
+                .take(chars_max)
                 .collect::<Vec<_>>()
                 .join(" ")
         });
-        let mut letters = whole.chars();
+
+        let mut characters = whole.chars();
         let mut text = String::new();
-        letters
-            .by_ref()
-            .take(letters_max)
-            .for_each(|letter| data::push_seen(&mut text, letter));
-        text.extend(letters.next().map(|_| '…'));
+        for character in characters.by_ref().take(chars_max) {
+            data::push_visible(&mut text, character);
+        }
+        if characters.next().is_some() {
+            text.push('…');
+        }
+
         Self {
             is_number: text.parse().is_ok_and(f64::is_finite),
             text,
@@ -110,7 +115,7 @@ impl Cell {
 }
 
 impl Entry {
-    /// Of several siblings it shows the latest.
+    /// Returns the entry of a key. Of several siblings, it shows the latest.
     pub fn of(listed: Listed, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live = || object.into_iter().flat_map(|object| object.live(now_ms));
@@ -138,7 +143,7 @@ impl Entry {
         entry
     }
 
-    /// With a remark in place of its value.
+    /// Returns an entry that shows a remark in place of its value.
     pub fn unread(listed: Listed, why: &str) -> Self {
         Self {
             listed,
@@ -192,21 +197,25 @@ impl Entry {
                 && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
                 && members.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX)
         };
-        let object = (path.len() < DEPTH_MAX)
-            .then(|| serde_json::from_str::<Members>(json).ok())
-            .flatten();
+        let object = if path.len() < DEPTH_MAX {
+            serde_json::from_str::<Members>(json).ok()
+        } else {
+            None
+        };
+
         let Some(Members(members)) = object.filter(has_columns) else {
             let cell = Cell::of(
                 json,
                 if path.is_empty() {
-                    2 * LETTERS_MAX
+                    2 * CHARS_MAX
                 } else {
-                    LETTERS_MAX
+                    CHARS_MAX
                 },
             );
             self.fields.push((path, cell));
             return;
         };
+
         for (name, value) in members {
             if self.fields.len() < FIELDS_MAX {
                 self.add([path.as_slice(), &[name]].concat(), value.get());
@@ -214,13 +223,13 @@ impl Entry {
         }
     }
 
-    pub fn leave_out(&mut self, names: &[&str], wanted: Option<&Column>) {
+    pub fn leave_out(&mut self, names: &[&str], searched_column: Option<&Column>) {
         let is_named = |path: &[String]| {
             path.first()
                 .is_some_and(|name| names.contains(&name.as_str()))
         };
         self.fields.retain(|(path, _)| {
-            !is_named(path) || wanted.is_some_and(|wanted| wanted.path == *path)
+            !is_named(path) || searched_column.is_some_and(|column| column.path == *path)
         });
     }
 
@@ -232,22 +241,27 @@ impl Entry {
     }
 }
 
-/// The columns of these entries in the order in which they appear, and whether some are left out.
-/// `wanted` never is.
-pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool) {
+/// Returns the columns of these entries in the order in which they appear, and whether some are
+/// left out. `searched_column` is never left out.
+pub fn columns(entries: &[Entry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
     let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
-    for (place, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
-        seen.entry(path).or_insert((place, 0)).1 += 1;
+    for (position, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
+        seen.entry(path).or_insert((position, 0)).1 += 1;
     }
+
     let mut seen: Vec<_> = seen.into_iter().collect();
     let is_narrowed = seen.len() > COLUMNS_MAX;
-    let must_stay =
-        |path: &[String]| path.is_empty() || wanted.is_some_and(|wanted| wanted.path == path);
-    sort::by_key(&mut seen, |(path, (place, count))| {
-        (!must_stay(path), Reverse(*count), *place)
+    let must_stay = |path: &[String]| {
+        path.is_empty() || searched_column.is_some_and(|column| column.path == path)
+    };
+    sort::by_key(&mut seen, |(path, (position, count))| {
+        (!must_stay(path), Reverse(*count), *position)
     });
     seen.truncate(COLUMNS_MAX);
-    sort::by_key(&mut seen, |(path, (place, _))| (!path.is_empty(), *place));
+
+    sort::by_key(&mut seen, |(path, (position, _))| {
+        (!path.is_empty(), *position)
+    });
     (
         seen.into_iter().map(|(path, _)| Column::of(path)).collect(),
         is_narrowed,
@@ -256,19 +270,25 @@ pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool
 
 impl Table {
     /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
-    pub fn of(bucket: &str, entries: &[Entry], wanted: Option<&Column>, bytes_max: usize) -> Self {
-        let (columns, is_narrowed) = columns(entries, wanted);
+    pub fn of(
+        bucket: &str,
+        entries: &[Entry],
+        searched_column: Option<&Column>,
+        bytes_max: usize,
+    ) -> Self {
+        let (columns, is_narrowed) = columns(entries, searched_column);
         let headings: Vec<_> = columns
             .into_iter()
             .map(|column| Heading::of(column, entries))
             .collect();
+
         let mut bytes: usize = headings
             .iter()
             .map(|it| 2 * CELL_BYTES + bytes_in_html(&it.text))
             .sum();
         let mut rows = Vec::new();
         for entry in entries {
-            let row = Row::of(bucket, entry, &headings);
+            let row = KeyRow::of(bucket, entry, &headings);
             bytes += row.bytes();
             if bytes > bytes_max && !rows.is_empty() {
                 break;
@@ -288,6 +308,7 @@ impl Heading {
         let cells = || entries.iter().filter_map(|entry| entry.cell(&column.path));
         let has_numbers = cells().any(|cell| cell.is_number)
             && cells().all(|cell| cell.is_number || cell.is_remark || cell.text.is_empty());
+
         let name = if column.path.is_empty() {
             "Value"
         } else {
@@ -296,7 +317,7 @@ impl Heading {
         let text = if name.is_empty() {
             "\"\"".to_owned()
         } else {
-            data::shown_within(name.as_bytes(), LETTERS_MAX)
+            data::shown_within(name.as_bytes(), CHARS_MAX)
         };
         Self {
             column,
@@ -306,7 +327,7 @@ impl Heading {
     }
 }
 
-impl Row {
+impl KeyRow {
     fn of(bucket: &str, entry: &Entry, headings: &[Heading]) -> Self {
         let listed = entry.listed.clone();
         Self {
@@ -323,7 +344,7 @@ impl Row {
         }
     }
 
-    /// Lets its check box keep its state when the table is drawn again.
+    /// Returns a stable id, so that the row's check box keeps its state when the table is redrawn.
     pub fn id(&self) -> String {
         codec::hex(&checksum::sha256(&[&self.listed.key]))
             .chars()

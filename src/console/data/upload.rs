@@ -1,4 +1,4 @@
-//! `/data/{bucket}/import`: a file from a form.
+//! `/data/{bucket}/import`: imports a file that a form uploads.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,16 +39,17 @@ pub async fn import(
 
 #[derive(Template)]
 #[template(path = "data/import_new.html")]
-struct NewImport {
+struct NewImportPage {
     page: Page,
 }
 
-pub async fn ask(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn show_form(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::new(&node, &visit, Section::Data, "Import a file");
-    std::future::ready(page::render(&NewImport { page })).await
+    std::future::ready(page::render(&NewImportPage { page })).await
 }
 
-/// `POST /data/new/import`: the bucket is named in the form, and made where it is missing.
+/// `POST /data/new/import`: imports into the bucket that the form names, and creates it if it is
+/// missing.
 pub async fn import_new(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
@@ -61,7 +62,7 @@ pub async fn import_new(
     begin(&node, &imports, &visit, bucket, &form, upload).await
 }
 
-/// Takes the file in, and redirects to the page that shows how its rows are stored.
+/// Receives the file, starts the import, and redirects to its progress page.
 async fn begin(
     node: &Node,
     imports: &Imports,
@@ -89,6 +90,7 @@ fn options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
     if file_name.is_empty() {
         return Err(form::invalid("file", "choose a file first"));
     }
+
     let format = match (
         form.text("format"),
         Format::from_extension(Path::new(file_name)),

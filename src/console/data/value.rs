@@ -1,5 +1,5 @@
-//! `/data/{bucket}/key`: one key with its values side by side, what is known about it, and how
-//! programs reach it. Also the bytes of a value, as a download or a picture.
+//! `/data/{bucket}/key`: one key with its siblings side by side, its metadata and example programs.
+//! This file also serves the bytes of a value, as a download or a picture.
 
 use askama::Template;
 use axum::body::Body;
@@ -11,7 +11,7 @@ use ringfort_runtime::error::NodeError;
 
 use crate::data::edit::Editor;
 use crate::data::flow::Flow;
-use crate::data::preview::{Preview, View};
+use crate::data::preview::{Preview, PreviewMode};
 use crate::data::snippets::Snippets;
 use crate::data::{preview, register, snippets};
 use crate::page::{Answer, Page, Section, Visit};
@@ -29,23 +29,23 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
 
-/// Bytes of markup around one value on that page, without its addresses.
+/// The estimated size of the markup around one value, without its URLs.
 const VALUE_MARKUP_BYTES: usize = 1800;
-/// Bytes of text that the console shows of the values of one key, all siblings together and as they
-/// are sent: a person reads the beginning, and downloads the rest.
+/// The size budget for the escaped previews of all siblings together. Users read the beginning, and
+/// download the rest.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
-/// Letters of a context that are shown; the whole is copied.
-const CONTEXT_LETTERS: usize = 24;
-/// Milliseconds within which the audit notes a change by hand.
-const EDIT_NOTED_MS: u64 = 30_000;
-/// Letters of a download's name.
-const FILE_NAME_LETTERS: usize = 64;
+/// The characters of a context that the page shows. Copying takes the whole context.
+const CONTEXT_CHARS_MAX: usize = 24;
+/// The time after a write within which the audit records it as a manual change.
+const AUDIT_DELAY_MS_MAX: u64 = 30_000;
+/// The longest name of a download.
+const FILE_NAME_CHARS_MAX: usize = 64;
 
-/// Something to say above the value.
+/// A message above the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
-    /// `ok`, `warn` or `bad`.
+    /// The CSS class: `ok`, `warn` or `bad`.
     pub kind: &'static str,
     pub text: String,
 }
@@ -60,29 +60,30 @@ pub struct KeyPage {
     flow: Flow,
     may_write: bool,
     notice: Option<Notice>,
-    /// How many values it has.
+    /// The number of live siblings.
     count: usize,
     values: Vec<ValueView>,
-    others: Option<Others>,
+    others: Option<SiblingPager>,
     views: Vec<(&'static str, String, bool)>,
-    /// What a change is based on.
+    /// The version that a change from this page is based on.
     base: Base,
     editor: Option<Editor>,
     takes_ttl: bool,
     keep_url: String,
     delete_url: String,
     owners: String,
-    /// Who changed it last, where that was done by hand.
+    /// Who wrote the key last, if that was a manual change.
     edited_by: Option<String>,
-    /// Where it is shown what each of them holds.
+    /// The URL of the page that shows what each owner holds.
     where_url: String,
     etag: String,
     snippets: Snippets,
-    /// Whether programs need a CA for them.
+    /// Whether the example programs use HTTPS, and so need the certificate authority.
     tls: bool,
 }
 
-/// What a change is based on: the state that the person saw and the context that covers it.
+/// The version that a change is based on: the state that the user saw, and the context that covers
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Base {
     /// See [`Keys::state_of`].
@@ -92,7 +93,7 @@ pub struct Base {
 }
 
 impl Base {
-    /// That of a read.
+    /// Returns the version that a read has found.
     pub fn of(value: Option<&Value>) -> Self {
         Self {
             state: Keys::state_of(value),
@@ -101,7 +102,7 @@ impl Base {
     }
 
     fn context_short(&self) -> String {
-        match self.context.char_indices().nth(CONTEXT_LETTERS) {
+        match self.context.char_indices().nth(CONTEXT_CHARS_MAX) {
             Some((end, _)) => format!("{}…", self.context.get(..end).unwrap_or_default()),
             None => self.context.clone(),
         }
@@ -121,26 +122,26 @@ struct ValueView {
     edit_url: String,
 }
 
-/// Values of a key that its page has no room for.
-struct Others {
-    /// Which ones are shown, in words.
+/// The pager for a key with more siblings than fit on its page.
+struct SiblingPager {
+    /// The label, such as `Values 1 to 8 of 20`.
     shown: String,
     first: Option<String>,
     next: Option<String>,
 }
 
-/// What a page of one key is drawn for.
+/// The parameters of a key's page.
 pub struct KeyQuery<'a> {
     pub visit: &'a Visit,
-    /// Whose address this node is asked under.
+    /// The origin under which the browser reached this node.
     pub origin: String,
     pub bucket: &'a str,
     pub key: &'a Key,
-    /// How to look at its values.
-    pub view: View,
-    /// The first of them that is shown.
+    /// How the values are displayed.
+    pub view: PreviewMode,
+    /// The number of the first sibling to show.
     pub from: usize,
-    /// Something to say first.
+    /// A message above the values.
     pub notice: Option<Notice>,
     /// An editor below the values.
     pub editor: Option<Editor>,
@@ -149,12 +150,14 @@ pub struct KeyQuery<'a> {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    if register::is_one(&node, &bucket).await? {
-        return Box::pin(register::one(&node, &visit, &parts.uri, bucket)).await;
+    if register::is_register(&node, &bucket).await? {
+        return Box::pin(register::show_id(&node, &visit, &parts.uri, bucket)).await;
     }
+
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
     let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
+
     let editor = match (query.number::<usize>("edit")?, &value) {
         _ if !visit.caller.may(Need::Data) || Flow::of(&node, &bucket).mirror.is_some() => None,
         (Some(number), _) => {
@@ -165,27 +168,28 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
                 editor
             })
         }
-        // A key without a value is here to be given one.
+        // A key without a value opens with an editor for its first one.
         (None, value) if Keys::state_of(value.as_ref()).is_empty() => {
             Some(Editor::of(&bucket, &key, None, 0))
         }
         (None, _) => None,
     };
-    let asked = KeyQuery {
+
+    let key_query = KeyQuery {
         visit: &visit,
         origin: host::origin(&node, &parts),
         bucket: &bucket,
         key: &key,
-        view: View::parse(query.text("view")?.unwrap_or_default()),
+        view: PreviewMode::parse(query.text("view")?.unwrap_or_default()),
         from: query.number("from")?.unwrap_or(0),
-        notice: done(query.text("done")?.unwrap_or_default()),
+        notice: success_notice(query.text("done")?.unwrap_or_default()),
         editor,
     };
-    page::render(&KeyPage::new(&node, asked, value.as_ref())?)
+    page::render(&KeyPage::new(&node, key_query, value.as_ref())?)
 }
 
-fn done(what: &str) -> Option<Notice> {
-    let text = match what {
+fn success_notice(done: &str) -> Option<Notice> {
+    let text = match done {
         "saved" => "Saved.",
         "same" => "Nothing was changed.",
         "kept" => "Kept. The other values are gone.",
@@ -198,7 +202,11 @@ fn done(what: &str) -> Option<Notice> {
 }
 
 impl KeyPage {
-    pub fn new(node: &Node, asked: KeyQuery<'_>, value: Option<&Value>) -> Result<Self, NodeError> {
+    pub fn new(
+        node: &Node,
+        key_query: KeyQuery<'_>,
+        value: Option<&Value>,
+    ) -> Result<Self, NodeError> {
         let KeyQuery {
             visit,
             origin,
@@ -208,16 +216,18 @@ impl KeyPage {
             from,
             notice,
             editor,
-        } = asked;
-        let place = node.keys.key_owners(bucket, key)?;
+        } = key_query;
+
+        let placement = node.keys.key_owners(bucket, key)?;
         let live: Vec<&Sibling> = value
             .map(|value| value.object.live(value.now_ms).collect())
             .unwrap_or_default();
+
         let body = data::body_bytes(bucket, key);
-        let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
-        let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
+        let page_size = values_per_page(body, &data::key_url(bucket, "key", key.as_bytes()));
+        let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, page_size);
         let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
-        let look = Look {
+        let renderer = ValueRenderer {
             bucket,
             key,
             is_map,
@@ -225,12 +235,14 @@ impl KeyPage {
             bytes_max,
             now_ms: value.map_or(0, |value| value.now_ms),
         };
+
         let base = Base::of(value);
         let names = node.control.node_names();
         let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
         let from = from.min(live.len().saturating_sub(1));
-        let shown = live.iter().enumerate().skip(from).take(room);
+        let shown = live.iter().enumerate().skip(from).take(page_size);
         let flow = Flow::of(node, bucket);
+
         Ok(Self {
             may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
             flow,
@@ -245,15 +257,20 @@ impl KeyPage {
             notice: notice.or_else(|| data::record::unavailable(value)),
             count: live.len(),
             values: shown
-                .filter_map(|(number, one)| look.at(number, one))
+                .filter_map(|(number, sibling)| renderer.value_view(number, sibling))
                 .collect(),
-            others: look.others(from, room, live.len()),
-            views: look.views(),
+            others: renderer.others(from, page_size, live.len()),
+            views: renderer.views(),
             editor,
             takes_ttl: data::takes_ttl(node, bucket)?,
             keep_url: data::key_url(bucket, "keep", key.as_bytes()),
             delete_url: data::key_url(bucket, "delete", key.as_bytes()),
-            owners: place.owners.iter().map(name).collect::<Vec<_>>().join(", "),
+            owners: placement
+                .owners
+                .iter()
+                .map(name)
+                .collect::<Vec<_>>()
+                .join(", "),
             edited_by: edited_by(node, bucket, key, &live),
             where_url: ring::where_url(bucket, key.as_bytes()),
             etag: base.state.clone(),
@@ -265,69 +282,71 @@ impl KeyPage {
     }
 }
 
-/// Who changed a key last in a console: the audit notes it a moment after the write.
+/// Returns who wrote the key's latest value in a console. The audit records that shortly after the
+/// write, so the two are matched by their times.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live: &[&Sibling]) -> Option<String> {
     let written_ms = live.iter().map(|sibling| sibling.at_ms()).max()?;
     let edit = node.control.last_edit(bucket, key)?;
-    let is_it = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
-        && edit.at_ms < written_ms + EDIT_NOTED_MS;
-    is_it.then_some(edit.by)
+    let is_same_write = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
+        && edit.at_ms < written_ms + AUDIT_DELAY_MS_MAX;
+    is_same_write.then_some(edit.by)
 }
 
-/// How the values of one key are looked at.
-struct Look<'a> {
+/// Builds the previews and the links of one key's values.
+struct ValueRenderer<'a> {
     bucket: &'a str,
     key: &'a Key,
     is_map: bool,
-    view: View,
+    view: PreviewMode,
     bytes_max: usize,
     now_ms: u64,
 }
 
-/// The addresses of one value: its editor, its download, its picture.
-const ADDRESSES_OF_A_VALUE: usize = 3;
+/// Each value has three URLs: its editor, its download and its picture.
+const URLS_PER_VALUE: usize = 3;
 
-/// How many values a page has room for, one at least: they may take two fifths of what depends on
-/// the key.
-fn room(body: usize, url: &str) -> usize {
-    (body * 2 / 5 / (VALUE_MARKUP_BYTES + ADDRESSES_OF_A_VALUE * url.len())).max(1)
+/// Returns how many values fit on a page, at least one. They may take two fifths of the `body`
+/// budget.
+fn values_per_page(body: usize, url: &str) -> usize {
+    (body * 2 / 5 / (VALUE_MARKUP_BYTES + URLS_PER_VALUE * url.len())).max(1)
 }
 
-impl Look<'_> {
-    fn here(&self, what: &str) -> String {
-        data::key_url(self.bucket, what, self.key.as_bytes())
+impl ValueRenderer<'_> {
+    fn url(&self, segment: &str) -> String {
+        data::key_url(self.bucket, segment, self.key.as_bytes())
     }
 
     fn views(&self) -> Vec<(&'static str, String, bool)> {
-        let view = |label, is: View| {
+        let view = |label, mode: PreviewMode| {
             (
                 label,
-                format!("{}&view={}", self.here("key"), is.name()),
-                self.view == is,
+                format!("{}&view={}", self.url("key"), mode.name()),
+                self.view == mode,
             )
         };
         vec![
-            view("Formatted", View::Fitting),
-            view("Text", View::Text),
-            view("Hex", View::Hex),
+            view("Formatted", PreviewMode::Formatted),
+            view("Text", PreviewMode::Text),
+            view("Hex", PreviewMode::Hex),
         ]
     }
 
-    fn others(&self, from: usize, room: usize, count: usize) -> Option<Others> {
-        if count <= room && from == 0 {
+    fn others(&self, from: usize, page_size: usize, count: usize) -> Option<SiblingPager> {
+        if count <= page_size && from == 0 {
             return None;
         }
-        let behind = (from + room).min(count);
-        let at =
-            |from: usize| format!("{}&view={}&from={from}", self.here("key"), self.view.name());
-        Some(Others {
-            shown: format!("Values {} to {behind} of {count}", from + 1),
-            first: (from > 0).then(|| at(0)),
-            next: (behind < count).then(|| at(behind)),
+
+        let end = (from + page_size).min(count);
+        let page_url =
+            |from: usize| format!("{}&view={}&from={from}", self.url("key"), self.view.name());
+        Some(SiblingPager {
+            shown: format!("Values {} to {end} of {count}", from + 1),
+            first: (from > 0).then(|| page_url(0)),
+            next: (end < count).then(|| page_url(end)),
         })
     }
 
-    fn at(&self, number: usize, sibling: &Sibling) -> Option<ValueView> {
+    fn value_view(&self, number: usize, sibling: &Sibling) -> Option<ValueView> {
         let (content_type, body) = sibling.live(self.now_ms)?;
         Some(ValueView {
             number,
@@ -336,57 +355,60 @@ impl Look<'_> {
             at: time::rfc3339(sibling.at_ms()),
             expires: sibling.expires_ms.map(time::rfc3339),
             preview: preview::of(content_type, &body.0, self.view, self.bytes_max),
-            picture_url: format!("{}&sibling={number}&as=picture", self.here("raw")),
-            download_url: format!("{}&sibling={number}", self.here("raw")),
+            picture_url: format!("{}&sibling={number}&as=picture", self.url("raw")),
+            download_url: format!("{}&sibling={number}", self.url("raw")),
             edit_url: if self.is_map {
-                self.here("fields")
+                self.url("fields")
             } else {
-                format!("{}&edit={number}#edit", self.here("key"))
+                format!("{}&edit={number}#edit", self.url("key"))
             },
         })
     }
 }
 
-/// `GET /data/{bucket}/raw`: the bytes of one value, as a download; with `as=picture`, as a picture
-/// where it is one.
+/// `GET /data/{bucket}/raw`: serves the bytes of one value as a download, or with `as=picture` as a
+/// picture if it is one.
 pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
     let key = data::key_of(&query)?;
-    let absent = || {
+    let not_found = || {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no_such_key",
             "this key has no such value any more",
         )
     };
+
     let value = node
         .keys
         .get(&bucket, &key, ReadOptions::default())
         .await?
-        .ok_or_else(absent)?;
+        .ok_or_else(not_found)?;
     let number = query.number::<usize>("sibling")?.unwrap_or(0);
     let sibling = value
         .object
         .live(value.now_ms)
         .nth(number)
-        .ok_or_else(absent)?;
-    let (content_type, body) = sibling.live(value.now_ms).ok_or_else(absent)?;
+        .ok_or_else(not_found)?;
+    let (content_type, body) = sibling.live(value.now_ms).ok_or_else(not_found)?;
+
     let picture = match query.text("as")? {
         Some("picture") => Some(
             preview::picture_type(content_type, &body.0)
-                .ok_or_else(absent)?
+                .ok_or_else(not_found)?
                 .0,
         ),
         Some(_) | None => None,
     };
+
     let mut response = Response::new(Body::from(body.0.clone()));
-    locked(response.headers_mut(), picture, &key);
+    set_safe_headers(response.headers_mut(), picture, &key);
     std::future::ready(Ok(response.into_response())).await
 }
 
-/// Whatever the bytes are, no browser runs them.
-fn locked(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
+/// Sets the headers that keep a browser from executing a value, whatever its bytes are.
+fn set_safe_headers(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
     let served = HeaderValue::from_static(picture.unwrap_or("application/octet-stream"));
     headers.insert(header::CONTENT_TYPE, served);
     headers.insert(
@@ -397,6 +419,7 @@ fn locked(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
         header::CONTENT_SECURITY_POLICY,
         HeaderValue::from_static("default-src 'none'; sandbox"),
     );
+
     if picture.is_none()
         && let Ok(name) = HeaderValue::from_str(&format!(
             "attachment; filename=\"{}\"",
@@ -407,14 +430,14 @@ fn locked(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
     }
 }
 
-/// A name that every file system takes and that hides nothing.
+/// Returns a download name that every file system accepts, and that has no misleading characters.
 fn file_name(key: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let letters = key
+    let characters = key
         .iter()
-        .take(FILE_NAME_LETTERS)
+        .take(FILE_NAME_CHARS_MAX)
         .map(|byte| if plain(byte) { char::from(*byte) } else { '_' });
-    let name: String = letters.collect();
+    let name: String = characters.collect();
     if name.starts_with('.') {
         format!("_{name}")
     } else {

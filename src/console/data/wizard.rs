@@ -1,5 +1,5 @@
-//! `/data/new`: makes a bucket by asking in plain words what its data needs, and says which
-//! compromise that is before anything is made.
+//! `/data/new`: creates a bucket from the user's answers about its data, and shows the resulting
+//! guarantees before anything is created.
 
 use std::collections::BTreeSet;
 
@@ -20,51 +20,51 @@ use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::kv::key;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-/// What was answered, as typed.
+/// The user's answers, as typed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Answers {
     name: String,
-    /// May it be lost? `yes`, `no`, `never`.
+    /// Whether data may be lost: `yes`, `no` or `never`.
     loss: String,
-    /// May a read be stale? `yes`, `no`.
+    /// Whether a read may be stale: `yes` or `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register`,
+    /// Who else writes the same key: `nobody`, `others`, or the kind `map`, `strong`, `register`,
     /// `file` or `queue`.
     writers: String,
-    /// The strong fields of a map, with commas.
+    /// The strong fields of a map, separated by commas.
     strong: String,
-    /// After how long it is gone; empty for never.
+    /// The time to live, or empty if values never expire.
     ttl: String,
     partition_by: PartitionBy,
 }
 
-/// What comes of the answers.
-struct Outcome {
+/// The bucket that the answers lead to.
+struct BucketProposal {
     definition: Definition,
     promise: Promise,
-    /// The same as a command.
+    /// The CLI command that creates the same bucket.
     command: String,
 }
 
 #[derive(Template)]
 #[template(path = "data/wizard.html")]
-struct Wizard {
+struct WizardPage {
     page: Page,
     answers: Answers,
-    outcome: Option<Outcome>,
+    outcome: Option<BucketProposal>,
 }
 
 impl Answers {
     fn of(form: &Form) -> Self {
-        let or = |name: &str, default: &str| match form.text(name) {
+        let text_or = |name: &str, default: &str| match form.text(name) {
             "" => default.to_owned(),
             given => given.to_owned(),
         };
         Self {
             name: form.text("name").trim().to_owned(),
-            loss: or("loss", "no"),
-            stale: or("stale", "no"),
-            writers: or("writers", "nobody"),
+            loss: text_or("loss", "no"),
+            stale: text_or("stale", "no"),
+            writers: text_or("writers", "nobody"),
             strong: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
             partition_by: if form.text("partition_by") == "prefix" {
@@ -95,14 +95,15 @@ impl Answers {
             .collect()
     }
 
-    /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind
-    /// by who else writes.
+    /// Derives the definition: N and W from the acceptable loss, R from whether a read may be
+    /// stale, and the kind from who else writes.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
         let (n, w) = match self.loss.as_str() {
             "yes" => (3, 1),
             "never" => (5, 3),
             _ => (3, 2),
         };
+
         let kind = self.kind();
         let majority = n / 2 + 1;
         let (r, w) = match self.stale.as_str() {
@@ -122,14 +123,18 @@ impl Answers {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let asked = uri.query().unwrap_or_default();
-    let answers = Answers::of(&Form::parse(asked)?);
-    // The first visit has nothing to answer yet.
-    let outcome = (!asked.is_empty())
-        .then(|| judge(&node, &answers))
-        .transpose()?;
+    let query = uri.query().unwrap_or_default();
+    let answers = Answers::of(&Form::parse(query)?);
+
+    // The first visit has no answers to validate.
+    let outcome = if query.is_empty() {
+        None
+    } else {
+        Some(validate(&node, &answers)?)
+    };
+
     let page = Page::new(&node, &visit, Section::Data, "New bucket");
-    std::future::ready(page::render(&Wizard {
+    std::future::ready(page::render(&WizardPage {
         page,
         answers,
         outcome,
@@ -137,7 +142,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     .await
 }
 
-pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let visit = visit.for_creation(&node).await;
     let answers = Answers::of(&form);
     let Definition {
@@ -147,7 +152,8 @@ pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
         w,
         ttl_ms,
         ..
-    } = judge(&node, &answers)?.definition;
+    } = validate(&node, &answers)?.definition;
+
     let options = BucketOptions {
         kind: Some(kind),
         n: Some(n),
@@ -167,8 +173,8 @@ pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
     )))
 }
 
-/// What comes of the answers.
-fn judge(node: &Node, answers: &Answers) -> Result<Outcome, Problem> {
+/// Validates the answers, and returns the bucket that they lead to.
+fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
     key::check_bucket_name(&answers.name).map_err(|error| form::invalid("name", error))?;
     if node.control.local_bucket(&answers.name).is_ok() {
         return Err(form::name_is_taken("bucket", &answers.name));
@@ -196,10 +202,10 @@ fn judge(node: &Node, answers: &Answers) -> Result<Outcome, Problem> {
     if let Some(why) = answers.partition_by.why_not(answers.kind()) {
         return Err(form::invalid("partition_by", why));
     }
-    Ok(outcome(answers, ttl_ms))
+    Ok(propose(answers, ttl_ms))
 }
 
-fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
+fn propose(answers: &Answers, ttl_ms: Option<u64>) -> BucketProposal {
     let definition = answers.definition(ttl_ms);
     let kind = definition.kind.name();
     let Definition { n, r, w, .. } = definition;
@@ -219,14 +225,16 @@ fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
         .iter()
         .flat_map(|field| [" --field ", field, "=strong"])
         .collect();
-    let by = if answers.partition_by.is_key() {
+    let partition_option = if answers.partition_by.is_key() {
         ""
     } else {
         " --partition-by prefix"
     };
-    let command =
-        format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{by}");
-    Outcome {
+
+    let command = format!(
+        "ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{partition_option}"
+    );
+    BucketProposal {
         promise: promise::of(&definition),
         definition,
         command,

@@ -1,5 +1,5 @@
-//! `/convergence`: whether all copies of the data are equal, what differs and since when, and when
-//! it will be equal; from any machine for all of them.
+//! `/convergence`: whether all copies of the data are equal, what differs since when, and when it
+//! will be repaired. Any machine shows this for the whole cluster.
 
 use std::collections::BTreeMap;
 
@@ -22,47 +22,45 @@ use ringfort_observe::agree::{Part, Verdict};
 #[cfg(test)]
 mod tests;
 
-/// Partitions on the page of convergence: enough to see which, and about 15 KiB; `/v1/convergence`
-/// has all of them.
+/// The partitions that the page lists, which take about 15 KiB. `/v1/convergence` has all of them.
 const CONVERGENCE_ROWS_MAX: usize = 50;
 
-/// The page.
 pub const CONVERGENCE: &str = "/convergence";
 
 #[derive(Template)]
 #[template(path = "diagnostics/convergence.html")]
-struct Whole {
+struct ConvergencePage {
     page: Page,
-    view: View,
+    view: ConvergenceView,
 }
 
-struct View {
+struct ConvergenceView {
     kind: &'static str,
     sentence: String,
-    /// The machine that says all this.
-    me: String,
+    /// The name of the machine that renders the page.
+    own_name: String,
     rows: Vec<NodeConvergence>,
     more_rows: usize,
-    partitions: Vec<Row>,
+    partitions: Vec<PartitionRow>,
     more_partitions: usize,
-    owns: usize,
+    owned_partitions: usize,
     done: Done,
     scrub: ScrubProgress,
     healed_s: Option<u64>,
 }
 
 /// A partition that differs, or that has no Merkle tree yet.
-struct Row {
+struct PartitionRow {
     id: u8,
     /// The owners from which it differs, by name, and for how many seconds.
     differs: Vec<(String, u64)>,
     keys: u64,
-    /// Seconds since it was found to be the same with all that it was compared with; none where it
+    /// The seconds since the partition was last found equal on all other owners, or `None` if it
     /// never was.
     same_s: Option<u64>,
 }
 
-/// How a machine stands, in words.
+/// Returns the colour, the icon and the label of a machine's state.
 pub fn light(row: &NodeConvergence) -> Light {
     let is_split = row
         .differs_in
@@ -80,7 +78,7 @@ pub fn light(row: &NodeConvergence) -> Light {
     Light { kind, icon, word }
 }
 
-/// What stands behind that word.
+/// Returns the explanation that follows the label of [`light`].
 pub fn why(row: &NodeConvergence) -> String {
     let in_words = |part: &Part| match part {
         Part::Control => "the settings of the cluster",
@@ -107,13 +105,13 @@ pub fn why(row: &NodeConvergence) -> String {
                 .join("; ")
         ),
         Verdict::Silent => match row.said_s {
-            Some(said_s) => format!("last heard {} ago", units::duration(said_s)),
+            Some(age_s) => format!("last heard {} ago", units::duration(age_s)),
             None => "nothing heard yet".to_owned(),
         },
     }
 }
 
-/// Seconds as half a sentence: `14 s`, `3 min`.
+/// Formats a duration, such as `14 s` or `3 min`.
 pub fn seconds(seconds: &u64) -> String {
     units::duration(*seconds)
 }
@@ -129,7 +127,7 @@ pub fn ago(at: Option<&str>) -> String {
     }
 }
 
-fn view(node: &Node) -> View {
+fn view(node: &Node) -> ConvergenceView {
     let Convergence {
         nodes,
         partitions,
@@ -143,54 +141,57 @@ fn view(node: &Node) -> View {
         .iter()
         .map(|row| (row.id, row.name.as_str()))
         .collect();
-    let needs_a_look = |partition: &&PartitionConvergence| {
+
+    let needs_attention = |partition: &&PartitionConvergence| {
         partition.root.is_none()
             || partition
                 .others
                 .iter()
                 .any(|other| other.differs_s.is_some())
     };
-    let mut open: Vec<Row> = partitions
+    let mut unsettled: Vec<PartitionRow> = partitions
         .iter()
-        .filter(needs_a_look)
-        .map(|partition| of(partition, &names))
+        .filter(needs_attention)
+        .map(|partition| partition_row(partition, &names))
         .collect();
-    // Those that differ first, the oldest difference before all.
-    sort::by_key(&mut open, |row| {
+    // Sort the differing partitions first, beginning with the oldest difference.
+    sort::by_key(&mut unsettled, |row| {
         std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max())
     });
-    let all = nodes.len();
-    let owns = partitions.len();
+
+    let node_count = nodes.len();
+    let owned_partitions = partitions.len();
     let mut rows = nodes;
-    if all > MEMBERS_ROWS_MAX {
+    if node_count > MEMBERS_ROWS_MAX {
         sort::by_key(&mut rows, |row| row.verdict == Verdict::Same);
         rows.truncate(MEMBERS_ROWS_MAX);
     }
-    let more_partitions = open.len().saturating_sub(CONVERGENCE_ROWS_MAX);
-    open.truncate(CONVERGENCE_ROWS_MAX);
-    View {
+    let more_partitions = unsettled.len().saturating_sub(CONVERGENCE_ROWS_MAX);
+    unsettled.truncate(CONVERGENCE_ROWS_MAX);
+
+    ConvergenceView {
         kind,
         sentence,
-        me: node.cluster.who.name.clone(),
-        more_rows: all.saturating_sub(MEMBERS_ROWS_MAX),
+        own_name: node.cluster.who.name.clone(),
+        more_rows: node_count.saturating_sub(MEMBERS_ROWS_MAX),
         rows,
-        partitions: open,
+        partitions: unsettled,
         more_partitions,
-        owns,
+        owned_partitions,
         done,
         scrub,
         healed_s,
     }
 }
 
-fn of(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> Row {
+fn partition_row(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> PartitionRow {
     let name = |id: &NodeId| {
         names
             .get(id)
             .map_or_else(|| "removed".to_owned(), |name| (*name).to_owned())
     };
     let same: Option<Vec<u64>> = partition.others.iter().map(|other| other.same_s).collect();
-    Row {
+    PartitionRow {
         id: partition.id.0,
         differs: partition
             .others
@@ -202,12 +203,12 @@ fn of(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> Row {
     }
 }
 
-/// The worst that there is to say, in one sentence.
+/// Returns the CSS class and one sentence for the most serious finding.
 fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
-    let named = |fits: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
+    let names_matching = |predicate: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
         let names: Vec<&str> = nodes
             .iter()
-            .filter(|row| fits(row))
+            .filter(|row| predicate(row))
             .map(|row| row.name.as_str())
             .collect();
         match names.as_slice() {
@@ -216,7 +217,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             [first @ .., last] => Some(format!("Machines {} and {last}", first.join(", "))),
         }
     };
-    let have = |names: &str, one: &'static str, many: &'static str| {
+    let conjugate = |names: &str, one: &'static str, many: &'static str| {
         if names.starts_with("Machines") {
             many
         } else {
@@ -224,8 +225,11 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         }
     };
     let in_part = |part: Part| move |row: &NodeConvergence| row.differs_in.contains(&part);
-    if let Some(names) = named(&|row| in_part(Part::Control)(row) || in_part(Part::Layout)(row)) {
-        let has = have(&names, "has", "have");
+
+    if let Some(names) =
+        names_matching(&|row| in_part(Part::Control)(row) || in_part(Part::Layout)(row))
+    {
+        let has = conjugate(&names, "has", "have");
         return (
             "bad",
             format!(
@@ -233,35 +237,40 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             ),
         );
     }
-    if let Some(names) = named(&|row| row.verdict == Verdict::Silent) {
-        let does = have(
+
+    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Silent) {
+        let does = conjugate(
             &names,
             "does not answer: its copies are",
             "do not answer: their copies are",
         );
         return ("warn", format!("{names} {does} not compared."));
     }
-    if let Some(names) = named(&|row| row.scrub_failed) {
+
+    if let Some(names) = names_matching(&|row| row.scrub_failed) {
         return (
             "warn",
             format!(
                 "{names} {} found damaged data on the disk.",
-                have(&names, "has", "have")
+                conjugate(&names, "has", "have")
             ),
         );
     }
-    if let Some(names) = named(&|row| row.uncompared_s.is_some()) {
+
+    if let Some(names) = names_matching(&|row| row.uncompared_s.is_some()) {
         return (
             "warn",
             format!("{names} cannot be compared with this one, so the copies may differ."),
         );
     }
-    if let Some(sentence) = of_data(nodes) {
+
+    if let Some(sentence) = describe_data_difference(nodes) {
         return ("warn", sentence);
     }
-    if let Some(names) = named(&|row| row.verdict == Verdict::Behind) {
+
+    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Behind) {
         let furthest = nodes.iter().map(|row| row.behind).max().unwrap_or(0);
-        let misses = have(&names, "does not have", "do not have");
+        let misses = conjugate(&names, "does not have", "do not have");
         return (
             "warn",
             format!(
@@ -270,21 +279,24 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             ),
         );
     }
-    if let Some(names) = named(&|row| row.verdict == Verdict::Differs) {
-        let sees = have(&names, "does", "do");
+
+    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Differs) {
+        let sees = conjugate(&names, "does", "do");
         return (
             "warn",
             format!("{names} {sees} not see the same machines as the others."),
         );
     }
-    if let Some(names) = named(&|row| row.data.is_none()) {
-        let compares = have(
+
+    if let Some(names) = names_matching(&|row| row.data.is_none()) {
+        let compares = conjugate(
             &names,
             "is still comparing its",
             "are still comparing their",
         );
         return ("info", format!("{names} {compares} data."));
     }
+
     let all = if nodes.len() > 1 {
         "All copies are equal."
     } else {
@@ -293,13 +305,14 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     ("ok", all.to_owned())
 }
 
-/// How much data differs, since when, and when no more; none where none does.
-fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
+/// Describes how much data differs, since when, and when it will be equal. Returns `None` if
+/// nothing differs.
+fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
     let differing: Vec<&NodeConvergence> = nodes
         .iter()
         .filter(|row| row.differs_in.contains(&Part::Data))
         .collect();
-    // Both nodes of a pair count it, one of them a moment before the other.
+    // Both nodes of a pair count a difference, but not at the same moment, so round up.
     let pairs = differing
         .iter()
         .filter_map(|row| row.differing)
@@ -310,6 +323,7 @@ fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
     if pairs == 0 {
         return None;
     }
+
     let heals = differing
         .iter()
         .map(|row| row.heals_s)
@@ -334,7 +348,7 @@ fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::live(&node, &visit, Section::Machines, "Copies");
-    std::future::ready(page::render(&Whole {
+    std::future::ready(page::render(&ConvergencePage {
         page,
         view: view(&node),
     }))

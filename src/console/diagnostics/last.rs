@@ -1,5 +1,5 @@
-//! The last minutes of a machine that is gone, drawn: what its figures were at its end and at the
-//! highest, charts of those that explain most, and how people read each.
+//! Shows the last minutes of a machine that is down: the final, lowest and highest value of each
+//! metric, charts of the most useful ones, and the end of its log.
 
 use crate::chart;
 use crate::chart::{Chart, Line, Plot, Unit};
@@ -7,11 +7,11 @@ use ringfort_base::{time, units};
 use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
 use ringfort_observe::logline::text;
 
-/// Letters of a line of the log on this page; the rest is on the page of the log.
+/// The bytes shown of a log line. The page of the log has the rest.
 const LINE_BYTES_MAX: usize = 300;
 
-/// Figures of the table: what they are, their name, and how they are written.
-const ROWS: [(&str, &str, Write); 20] = [
+/// The label, the name and the formatter of each metric in the table.
+const ROWS: [(&str, &str, Formatter); 20] = [
     ("Memory", "memory_bytes", bytes),
     (
         "Memory that the machine had left",
@@ -38,88 +38,93 @@ const ROWS: [(&str, &str, Write); 20] = [
     ("Lists a second", "list_per_s", rate),
 ];
 
-/// How a figure is written.
-type Write = fn(f64) -> String;
+/// Formats the value of a metric.
+type Formatter = fn(f64) -> String;
 
-/// One figure over these minutes.
-pub struct Row {
+/// The final, lowest and highest value of one metric.
+pub struct MetricRow {
     pub name: &'static str,
     pub end: String,
     pub least: String,
     pub most: String,
 }
 
-/// A line of its log.
+/// A line of the machine's log.
 pub struct LogRow {
     pub at: String,
-    /// Its colour, and its icon.
+    /// The CSS class and the icon of the level.
     pub kind: (&'static str, &'static str),
     pub level: &'static str,
     pub text: String,
 }
 
-/// All that is shown.
-pub struct Last {
-    /// As it was put together.
+/// The last minutes of a machine, ready for the template.
+pub struct LastMinutes {
+    /// The data from which the other fields are derived.
     pub view: LastView,
-    pub rows: Vec<Row>,
-    /// Some of them over time.
+    pub rows: Vec<MetricRow>,
+    /// The charts of the most useful metrics. They need at least two samples.
     pub charts: Vec<Chart>,
     /// Lines of the log, the newest first.
     pub log: Vec<LogRow>,
 }
 
-/// Draws them.
-pub fn draw(view: &LastView) -> Last {
-    let looks = view.figures.as_slice();
-    Last {
+/// Builds the table, the charts and the log rows.
+pub fn draw(view: &LastView) -> LastMinutes {
+    let samples = view.figures.as_slice();
+    LastMinutes {
         rows: ROWS
             .iter()
-            .filter_map(|(name, figure, write)| row(looks, name, figure, *write))
+            .filter_map(|(name, figure, format_value)| row(samples, name, figure, *format_value))
             .collect(),
-        charts: if looks.len() > 1 {
-            charts(looks)
+        charts: if samples.len() > 1 {
+            charts(samples)
         } else {
             Vec::new()
         },
-        log: view.log.iter().rev().map(said).collect(),
+        log: view.log.iter().rev().map(log_row).collect(),
         view: view.clone(),
     }
 }
 
-fn said(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
-    let mut words = text::body(&line.record);
-    text::cut(&mut words, LINE_BYTES_MAX);
+fn log_row(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
+    let mut message = text::body(&line.record);
+    text::cut(&mut message, LINE_BYTES_MAX);
     let level = line.record.level;
     LogRow {
         at: line.at.clone(),
         kind: crate::logs::level_style(&level),
         level: level.name(),
-        text: words,
+        text: message,
     }
 }
 
-/// None where it was 0 all the time.
-fn row(looks: &[LookView], name: &'static str, figure: &str, write: Write) -> Option<Row> {
-    let values: Vec<f64> = looks.iter().map(|look| look.get(figure)).collect();
+/// Returns a metric's row, or `None` if the metric was always 0.
+fn row(
+    samples: &[LookView],
+    name: &'static str,
+    figure: &str,
+    format_value: Formatter,
+) -> Option<MetricRow> {
+    let values: Vec<f64> = samples.iter().map(|sample| sample.get(figure)).collect();
     let least = values.iter().copied().reduce(f64::min)?;
     let most = values.iter().copied().reduce(f64::max)?;
     let end = values.last().copied().unwrap_or_default();
-    (least < 0.0 || most > 0.0).then(|| Row {
+    (least < 0.0 || most > 0.0).then(|| MetricRow {
         name,
-        end: write(end),
-        least: write(least),
-        most: write(most),
+        end: format_value(end),
+        least: format_value(least),
+        most: format_value(most),
     })
 }
 
-fn charts(looks: &[LookView]) -> Vec<Chart> {
+fn charts(samples: &[LookView]) -> Vec<Chart> {
     let line = |name: &str, class, figure: &str, scale: f64| Line {
         name: name.to_owned(),
         class,
-        values: looks
+        values: samples
             .iter()
-            .map(|look| Some(look.get(figure) * scale))
+            .map(|sample| Some(sample.get(figure) * scale))
             .collect(),
     };
     let drawn: [(&str, &str, Unit, Vec<Line>); 4] = [
@@ -158,13 +163,15 @@ fn charts(looks: &[LookView]) -> Vec<Chart> {
             vec![line("Free", "c1", "disk_free_bytes", 1.0)],
         ),
     ];
-    let instants: Vec<u64> = looks
+
+    let instants: Vec<u64> = samples
         .iter()
-        .map(|look| time::parse_rfc3339(&look.at).unwrap_or_default())
+        .map(|sample| time::parse_rfc3339(&sample.at).unwrap_or_default())
         .collect();
     let first = instants.first().copied().unwrap_or_default();
     let last = instants.last().copied().unwrap_or_default();
     let span_ms = last.saturating_sub(first);
+
     let plot = |(id, title, unit, lines)| {
         let instants = instants.clone();
         let marks = Vec::new();
@@ -187,24 +194,24 @@ fn charts(looks: &[LookView]) -> Vec<Chart> {
     clippy::cast_sign_loss,
     reason = "saturates, and NaN becomes 0"
 )]
-fn whole(value: f64) -> u64 {
+fn round_to_u64(value: f64) -> u64 {
     value.round() as u64
 }
 
-fn signed(value: f64, words: String) -> String {
+fn signed(value: f64, magnitude: String) -> String {
     if value < 0.0 {
-        format!("−{words}")
+        format!("−{magnitude}")
     } else {
-        words
+        magnitude
     }
 }
 
 fn bytes(value: f64) -> String {
-    signed(value, units::size(whole(value.abs())))
+    signed(value, units::size(round_to_u64(value.abs())))
 }
 
 fn count(value: f64) -> String {
-    units::count(whole(value))
+    units::count(round_to_u64(value))
 }
 
 fn percent(value: f64) -> String {
@@ -220,11 +227,11 @@ fn rate(value: f64) -> String {
 }
 
 fn latency(value: f64) -> String {
-    units::latency(whole(value))
+    units::latency(round_to_u64(value))
 }
 
 fn millis(value: f64) -> String {
-    units::latency(whole(value * 1000.0))
+    units::latency(round_to_u64(value * 1000.0))
 }
 
 #[cfg(test)]
@@ -233,8 +240,8 @@ mod tests {
     use ringfort_base::time;
     use ringfort_diagnostics::blackbox::last_minutes::LookView;
 
-    fn looks(values: &[f64]) -> Vec<LookView> {
-        let look = |(at, value): (usize, &f64)| LookView {
+    fn samples(values: &[f64]) -> Vec<LookView> {
+        let sample = |(at, value): (usize, &f64)| LookView {
             at: time::rfc3339(1_790_000_000_000 + at as u64 * 10_000),
             figures: [
                 ("memory_bytes".into(), *value),
@@ -242,29 +249,33 @@ mod tests {
             ]
             .into(),
         };
-        values.iter().enumerate().map(look).collect()
+        values.iter().enumerate().map(sample).collect()
     }
 
     #[test]
-    fn a_figure_is_told_with_its_end_and_its_extremes_and_one_that_was_never_there_is_not() {
-        let looks = looks(&[2048.0, 8192.0, 4096.0]);
-        let told = row(&looks, "Memory", "memory_bytes", super::bytes).unwrap();
+    fn a_metric_has_its_final_and_extreme_values_unless_it_was_always_zero() {
+        let samples = samples(&[2048.0, 8192.0, 4096.0]);
+        let memory = row(&samples, "Memory", "memory_bytes", super::bytes).unwrap();
         assert_eq!(
-            (told.end.as_str(), told.least.as_str(), told.most.as_str()),
+            (
+                memory.end.as_str(),
+                memory.least.as_str(),
+                memory.most.as_str()
+            ),
             ("4.0 KiB", "2.0 KiB", "8.0 KiB")
         );
-        let shrinks = row(&looks, "Rate", "disk_free_bytes_per_s", super::bytes).unwrap();
+        let shrinks = row(&samples, "Rate", "disk_free_bytes_per_s", super::bytes).unwrap();
         assert_eq!(
             (shrinks.end.as_str(), shrinks.least.as_str()),
             ("−4.0 KiB", "−8.0 KiB")
         );
-        assert!(row(&looks, "Lag", "lag_ms", super::millis).is_none());
+        assert!(row(&samples, "Lag", "lag_ms", super::millis).is_none());
         assert!(row(&[], "Memory", "memory_bytes", super::bytes).is_none());
     }
 
     #[test]
-    fn a_chart_reaches_from_the_first_look_to_the_last_one() {
-        let drawn = charts(&looks(&[1e6, 2e6, 1e6]));
+    fn a_chart_spans_from_the_first_sample_to_the_last() {
+        let drawn = charts(&samples(&[1e6, 2e6, 1e6]));
         let path = &drawn[0].paths[0].path;
         assert!(
             path.starts_with("M0.0 ") && path.contains("L900.0 "),

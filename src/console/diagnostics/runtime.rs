@@ -1,7 +1,7 @@
-//! `/runtime`: what runs inside a machine: its process, its threads, its tasks, how busy each was,
-//! how often it failed and was begun again. And `/members/{id}/inside`: what that process uses, the
-//! configuration in force, where its black box is, and its last minutes when it is gone. Of any
-//! machine, from any.
+//! `/runtime` shows a machine's process, threads and tasks, with their load, failures and restarts.
+//! `/members/{id}/inside` shows the resources of that process, the configuration in force, the
+//! copies of its black box, and its last minutes if it is down. Any machine serves both pages for
+//! any other.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::diagnostics::last;
-use crate::diagnostics::last::Last;
+use crate::diagnostics::last::LastMinutes;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
@@ -26,13 +26,13 @@ use ringfort_runtime::error::NodeError;
 
 const MEMBER_PARAM: Param = Param::from_pattern("/members/{id}");
 
-/// The tree of what runs.
+/// The route of the page of threads and tasks.
 pub const RUNTIME: &str = "/runtime";
-/// One machine from inside.
+/// The route of a machine's details.
 pub const INSIDE: &str = "/members/{id}/inside";
 
-/// What is shown, or why it is not.
-pub struct View {
+/// A machine's latest report, and why it does not respond if it does not.
+pub struct RuntimeView {
     id: u64,
     name: String,
     inside: Option<Arc<Inside>>,
@@ -42,22 +42,22 @@ pub struct View {
 
 #[derive(Template)]
 #[template(path = "diagnostics/runtime.html")]
-struct Runtime {
+struct RuntimePage {
     page: Page,
-    view: View,
-    /// Every machine, to choose from.
+    view: RuntimeView,
+    /// The id and the name of each machine that the user can select.
     machines: Vec<(u64, String)>,
 }
 
 #[derive(Template)]
 #[template(path = "members/inside.html")]
-struct Within {
+struct DetailsPage {
     page: Page,
-    view: View,
+    view: RuntimeView,
 }
 
-impl View {
-    /// A sentence on how it runs, and how good that is.
+impl RuntimeView {
+    /// Returns the CSS class and one sentence for the machine's health.
     fn verdict(&self) -> (&'static str, String) {
         let Some(inside) = &self.inside else {
             return (
@@ -79,6 +79,7 @@ impl View {
                 ),
             );
         }
+
         let failed: Vec<&TaskView> = inside.tasks.iter().filter(|task| task.failed > 0).collect();
         match failed.as_slice() {
             [] => (
@@ -103,13 +104,13 @@ impl View {
         }
     }
 
-    /// Its last minutes, where it does not answer.
-    fn last(&self) -> Option<Last> {
-        self.around
-            .last
-            .as_ref()
-            .filter(|_| self.why.is_some())
-            .map(last::draw)
+    /// Returns the machine's last minutes, if it does not respond.
+    fn last(&self) -> Option<LastMinutes> {
+        if self.why.is_some() {
+            self.around.last.as_ref().map(last::draw)
+        } else {
+            None
+        }
     }
 
     fn running(&self) -> u64 {
@@ -127,9 +128,9 @@ impl View {
     }
 }
 
-fn view(node: &Node, id: NodeId) -> View {
+fn view(node: &Node, id: NodeId) -> RuntimeView {
     let (inside, why) = node.introspection.inside_lately(id);
-    View {
+    RuntimeView {
         id: id.0,
         name: name_of(node, id),
         inside,
@@ -146,8 +147,8 @@ fn name_of(node: &Node, id: NodeId) -> String {
         .map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
-/// Asked for by a page: waits for the answer, so that it shows one without script.
-async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
+/// Requests a machine's report and waits for it, so that the page is complete without JavaScript.
+async fn fetch_view(node: &Node, id: NodeId) -> Result<RuntimeView, Refused> {
     if !node.control.state().members.contains_key(&id) {
         return Err(Problem::from(NodeError::NotFound {
             what: "node",
@@ -155,54 +156,62 @@ async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
         })
         .into());
     }
-    let looked = node.introspection.inside_of(id).await;
-    node.introspection.note_inside(id, &looked);
+
+    let response = node.introspection.inside_of(id).await;
+    node.introspection.note_inside(id, &response);
     Ok(view(node, id))
 }
 
 pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["node"])?;
     let id = query.number("node")?.map_or(node.cluster.who.node, NodeId);
-    let view = look(&node, id).await?;
+    let view = fetch_view(&node, id).await?;
     let page = Page::live(&node, &visit, Section::Machines, "Runtime");
+
     let state = node.control.state();
-    let there = state
+    let members = state
         .members
         .iter()
         .filter(|(_, member)| member.state != MemberState::Removed);
-    let machines = there
+    let machines = members
         .map(|(id, member)| (id.0, member.name.clone()))
         .collect();
-    page::render(&Runtime {
+
+    page::render(&RuntimePage {
         page,
         view,
         machines,
     })
 }
 
-pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let which = MEMBER_PARAM.extract(&uri)?;
-    let gone = || {
+pub async fn show_details(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let id_text = MEMBER_PARAM.extract(&uri)?;
+    let not_found = || {
         Problem::from(NodeError::NotFound {
             what: "node",
-            name: which.clone(),
+            name: id_text.clone(),
         })
     };
-    let id = which.parse().map(NodeId).map_err(|_no_number| gone())?;
-    let mut view = look(&node, id).await?;
+    let id = id_text
+        .parse()
+        .map(NodeId)
+        .map_err(|_no_number| not_found())?;
+
+    let mut view = fetch_view(&node, id).await?;
     node.last_minutes.look_around(id, view.why).await;
     view.around = node.last_minutes.around_lately(id);
+
     let title = format!("Details of {}", view.name);
     let page = Page::live(&node, &visit, Section::Machines, &title);
-    page::render(&Within { page, view })
+    page::render(&DetailsPage { page, view })
 }
 
-/// Bytes, or a dash where the kernel does not tell.
+/// Formats a size that the kernel may not have reported.
 pub fn bytes(bytes: &Option<u64>) -> String {
     bytes.map_or_else(|| "not known".to_owned(), units::size)
 }
 
-/// Milliseconds of a processor as people say it.
+/// Formats CPU time.
 pub fn cpu(ms: &u64) -> String {
     if *ms < 10_000 {
         format!("{ms}\u{a0}ms")

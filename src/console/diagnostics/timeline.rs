@@ -1,5 +1,5 @@
-//! `/timeline`: what is wrong now and what changed, newest first, each with what it follows from.
-//! From any machine for all of them; filters are in the address.
+//! `/timeline`: the active alarms, and the cluster's events with their causes, newest first. Any
+//! machine shows those of all machines. The filters are in the URL.
 
 use std::collections::BTreeMap;
 
@@ -23,13 +23,12 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::event::Kind;
 
-/// The page.
 pub const TIMELINE: &str = "/timeline";
 
-/// Alarms with one cause begin within this time, and end so.
-const TOGETHER_MS: u64 = 60_000;
-/// How far back one can look, by name.
-pub const BACK: [(&str, &str); 5] = [
+/// Alarms with a common cause are raised within this time of each other, and cleared likewise.
+const SAME_CAUSE_WINDOW_MS: u64 = 60_000;
+/// The periods that the page offers, each as its `since` value and its label.
+pub const PERIODS: [(&str, &str); 5] = [
     ("1h", "1h"),
     ("6h", "6h"),
     ("1d", "24h"),
@@ -37,7 +36,7 @@ pub const BACK: [(&str, &str); 5] = [
     ("", "All"),
 ];
 
-/// Kinds that can be chosen alone, and how people call them.
+/// The kinds that the filter offers, with their labels.
 pub const KINDS: [(&str, &str); 11] = [
     ("", "Everything"),
     ("alarm_raised", "Alarms raised"),
@@ -52,19 +51,19 @@ pub const KINDS: [(&str, &str); 11] = [
     ("repaired", "Repairs"),
 ];
 
-/// What is looked for.
+/// The filters as they were typed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Choice {
+pub struct TimelineFilterForm {
     since: String,
     until: String,
     node: Option<u64>,
     kind: String,
-    /// Only entries that say this.
+    /// The text that an entry must contain.
     text: String,
 }
 
-impl Choice {
-    /// As the address says.
+impl TimelineFilterForm {
+    /// Parses and validates the filters in the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let text = |name| {
             query
@@ -74,6 +73,7 @@ impl Choice {
         let since = text("since")?;
         let kind = text("kind")?;
         let until = text("until")?;
+
         for (name, time) in [("since", &since), ("until", &until)]
             .into_iter()
             .filter(|(_, time)| !time.is_empty())
@@ -83,6 +83,7 @@ impl Choice {
         if !kind.is_empty() && Kind::named(&kind).is_none() {
             return Err(bad_parameter("kind", "unknown"));
         }
+
         let node = match query.text("node")? {
             None | Some("") => None,
             Some(_) => query.number("node")?,
@@ -96,7 +97,7 @@ impl Choice {
         })
     }
 
-    /// As the end of an address.
+    /// Returns the filters as a query string.
     pub fn query(&self) -> String {
         let Self {
             since,
@@ -110,7 +111,7 @@ impl Choice {
         format!("since={since}&until={until}&node={node}&kind={kind}&text={text}")
     }
 
-    /// What is looked for in the text.
+    /// The text that an entry must contain.
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -132,10 +133,10 @@ impl Choice {
     fn has_more_than_text(&self) -> bool {
         self.node.is_some()
             || !self.kind.is_empty()
-            || !BACK.iter().any(|(since, _)| self.is_since(since))
+            || !PERIODS.iter().any(|(since, _)| self.is_since(since))
     }
 
-    fn is_of(&self, node: &NodeId) -> bool {
+    fn is_node(&self, node: &NodeId) -> bool {
         self.node == Some(node.0)
     }
 
@@ -162,16 +163,16 @@ impl Choice {
 
 #[derive(Template)]
 #[template(path = "diagnostics/timeline.html")]
-struct Whole {
+struct TimelinePage {
     page: Page,
-    view: View,
+    view: TimelineView,
 }
 
-struct View {
-    /// What is wrong, as all machines see it.
-    wrong: Vec<AlarmView>,
-    choice: Choice,
-    /// Newest first.
+struct TimelineView {
+    /// The active alarms of all machines.
+    active_alarms: Vec<AlarmView>,
+    form: TimelineFilterForm,
+    /// The matching entries, newest first.
     entries: Vec<EntryView>,
     more: bool,
     /// Machines that did not answer, by name, and why.
@@ -179,8 +180,8 @@ struct View {
     names: BTreeMap<NodeId, String>,
 }
 
-impl View {
-    /// How a machine is called.
+impl TimelineView {
+    /// Returns a machine's name, or its id if the name is unknown.
     fn name(&self, node: &NodeId) -> String {
         self.names
             .get(node)
@@ -198,19 +199,20 @@ pub fn fold_alarms(entries: &mut Vec<EntryView>) {
             time::parse_rfc3339(&entry.at)?,
         ))
     };
+
     let all: Vec<_> = entries.iter().filter_map(alarm).collect();
     entries.retain(|entry| {
         alarm(entry).is_none_or(|(code, kind, at_ms)| {
-            !all.iter().any(|(root, its_kind, root_ms)| {
+            !all.iter().any(|(root, root_kind, root_ms)| {
                 code.follows_from().contains(root)
-                    && *its_kind == kind
-                    && root_ms.abs_diff(at_ms) <= TOGETHER_MS
+                    && *root_kind == kind
+                    && root_ms.abs_diff(at_ms) <= SAME_CAUSE_WINDOW_MS
             })
         })
     });
 }
 
-/// How an entry is drawn.
+/// Returns the CSS class and the icon of an entry.
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
     match Kind::named(&entry.kind) {
         Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => {
@@ -249,8 +251,8 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
     }
 }
 
-/// A kind as people read it.
-pub fn words(entry: &EntryView) -> String {
+/// Returns the label of an entry's kind.
+pub fn kind_label(entry: &EntryView) -> String {
     let known = match Kind::named(&entry.kind) {
         Some(Kind::AlarmRaised) => "Alarm",
         Some(Kind::AlarmCleared) => "Alarm over",
@@ -288,55 +290,58 @@ pub fn words(entry: &EntryView) -> String {
     known.to_owned()
 }
 
-/// What an entry says, with machines by their names.
+/// Formats an entry's text as a sentence.
 pub fn says(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// An id as the end of an address on this page.
+/// Returns the URL fragment of an entry.
 pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let choice = Choice::of(&Query::parse(
+    let form = TimelineFilterForm::of(&Query::parse(
         &uri,
         &["since", "until", "node", "kind", "text"],
     )?)
     .map_err(Refused)?;
+
     let mut page = Page::live(&node, &visit, Section::Diagnostics, "Timeline");
     // A search may read all that is kept, which is too much for every update.
-    page.is_live &= !choice.filter().is_a_search();
-    page::render(&Whole {
+    page.is_live &= !form.filter().is_a_search();
+    page::render(&TimelinePage {
         page,
-        view: view(&node, choice).await,
+        view: view(&node, form).await,
     })
 }
 
-async fn view(node: &Node, choice: Choice) -> View {
+async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
     let names = node.control.node_names();
-    let mut told = node.timeline.view(&choice.filter()).await;
-    told.entries.reverse();
+    let mut timeline = node.timeline.view(&form.filter()).await;
+    timeline.entries.reverse();
+
     let name = |id: &NodeId| {
         names
             .get(id)
             .cloned()
             .unwrap_or_else(|| format!("machine {id}"))
     };
-    let unanswered = told
+    let unanswered = timeline
         .unanswered
         .iter()
         .map(|(id, why)| (name(id), why.clone()))
         .collect();
-    let wrong = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
-    if choice.kind.is_empty() && choice.text.is_empty() {
-        fold_alarms(&mut told.entries);
+
+    let active_alarms = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
+    if form.kind.is_empty() && form.text.is_empty() {
+        fold_alarms(&mut timeline.entries);
     }
-    View {
-        wrong,
-        choice,
-        entries: told.entries,
-        more: told.more,
+    TimelineView {
+        active_alarms,
+        form,
+        entries: timeline.entries,
+        more: timeline.more,
         unanswered,
         names,
     }

@@ -37,7 +37,7 @@ impl Rules {
         self.missing.contains(bucket)
     }
 
-    /// Each with its number from 1.
+    /// Returns the rules that match the search, each with its number from 1.
     pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
         let phrase = Phrase::new(&self.find);
         (1..)
@@ -51,13 +51,14 @@ impl Rules {
 
     /// Fills the form with the rule of this path.
     pub fn choose(&mut self, path: &str) -> Result<(), NodeError> {
-        let gone = || Reason::Invalid.because(format!("there is no rule for `{path}` any more"));
+        let not_found =
+            || Reason::Invalid.because(format!("there is no rule for `{path}` any more"));
         let Rule { path, to } = self
             .all
             .iter()
             .find(|rule| rule.path == path)
             .cloned()
-            .ok_or_else(gone)?;
+            .ok_or_else(not_found)?;
         self.form = RuleForm {
             was: path.clone(),
             path,
@@ -79,7 +80,8 @@ impl RuleForm {
         }
     }
 
-    /// The text of the table with this rule. It is checked when it is saved.
+    /// Returns the text of the table with this rule added or changed. The whole table is validated
+    /// when it is saved.
     pub fn put_into(&self, mut table: Table) -> Result<String, Problem> {
         let rule = Rule {
             path: self.path.clone(),
@@ -110,12 +112,12 @@ impl RuleForm {
     }
 
     fn position(&self, table: &Table) -> Result<usize, NodeError> {
-        let gone =
+        let not_found =
             || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
         Ok(table
             .rules
             .iter()
             .position(|rule| rule.path == self.was)
-            .ok_or_else(gone)?)
+            .ok_or_else(not_found)?)
     }
 }

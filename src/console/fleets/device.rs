@@ -1,5 +1,5 @@
 //! `/fleets/{name}/device`: one device with its presence, latest values, jobs and objects. A part
-//! that cannot be read says so, and the device can still be blocked.
+//! that cannot be read shows its error, so the device can still be blocked.
 
 use askama::Template;
 use axum::extract::State;
@@ -7,9 +7,9 @@ use axum::http::Uri;
 
 use super::devices::{Sighting, Standing};
 use crate::data::listing;
-use crate::data::preview::{self, Preview, View};
+use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
-use crate::data::survey::{Among, Budget, Survey};
+use crate::data::survey::{Budget, KeyScope, Survey};
 use crate::data::table::{Entry, Table};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -31,10 +31,11 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// Values, jobs or departures of one part. A link leads to all.
+/// The values, jobs or departures shown per part. A link leads to the rest.
 const ROWS_MAX: usize = 10;
-/// All parts share the first, and all objects the second, so that the page stays light.
+/// The size budget that the tables of all parts share.
 const TABLES_BYTES_MAX: usize = 48 * 1024;
+/// The size budget that the states of all objects share.
 const STATES_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Template)]
@@ -46,7 +47,7 @@ struct DevicePage {
     unanswered: Vec<Unanswered>,
     /// One for each part of `device`.
     contents: Vec<Content>,
-    presence: Vec<Seen>,
+    presence: Vec<PresenceRow>,
     objects: Vec<(ObjectView, Option<Preview>)>,
     /// The patterns without an id, each with its page.
     shared: Vec<(String, String)>,
@@ -56,7 +57,7 @@ struct DevicePage {
 }
 
 enum Content {
-    /// With the keys of the whole part in words.
+    /// The latest values. `total` is the formatted count of all keys in the part.
     Values {
         table: Table,
         total: String,
@@ -66,15 +67,15 @@ enum Content {
         jobs: Vec<JobView>,
         count: u64,
     },
-    /// The keys that the part has itself: files, or ids of a register.
+    /// Only the keys that the part already lists: files, or ids of a register.
     Keys,
-    /// It has no keys, and its bucket serves presence.
+    /// The part has no keys, and its bucket serves presence.
     OnlyPresence,
     Failed(String),
 }
 
-/// One id of presence.
-struct Seen {
+/// One of the device's ids in presence.
+struct PresenceRow {
     bucket: String,
     id: String,
     sighting: Sighting,
@@ -89,7 +90,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .fleets
         .device(&name, query.text("id")?.unwrap_or_default())
         .await?;
-    // What the device reports comes before what it is told.
+
+    // Show the parts that the device writes before those that it only reads.
     sort::by_key(&mut device.parts, |part| (!part.write, part.read));
     let mut contents = Vec::new();
     for part in &device.parts {
@@ -98,7 +100,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
 
     let (contact, unanswered) = node.devices.get(&name, &device.id).await;
-    let mut shown = DevicePage {
+    let mut device_page = DevicePage {
         contact,
         unanswered,
         page: Page::new(
@@ -113,17 +115,18 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         objects: Vec::new(),
         shared: shared(&node, &name)?,
         errors: Vec::new(),
-        done: page::done_of(&query, super::DONE)?,
+        done: page::done_of(&query, super::SUCCESS_MESSAGES)?,
     };
-    if let Err(error) = shown.add_presence(&node).await {
-        shown
+
+    if let Err(error) = device_page.add_presence(&node).await {
+        device_page
             .errors
             .push(format!("its departures could not be read: {error}"));
     }
     if visit.caller.may(Need::Data) {
-        shown.add_objects(&node, &visit).await;
+        device_page.add_objects(&node, &visit).await;
     }
-    page::render(&shown)
+    page::render(&device_page)
 }
 
 fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
@@ -134,6 +137,7 @@ fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> 
         .patterns()
         .filter(|it| !it.has_id())
         .map(ToString::to_string);
+
     let mut shared: Vec<_> = patterns
         .map(|pattern| (pattern.clone(), super::pattern_url(&pattern)))
         .collect();
@@ -146,6 +150,7 @@ async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<C
     if let Some(error) = &part.error {
         return Ok(Content::Failed(error.clone()));
     }
+
     match node.control.local_bucket(&part.bucket)?.definition.kind {
         Kind::Queue => jobs(node, part).await,
         _ if part.keys.is_empty()
@@ -167,7 +172,7 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
         let entries = Vec::from_iter(Entry::read(node, bucket, prefix.clone().into_bytes()).await?);
         let survey = Survey {
             count: entries.len() as u64,
-            is_whole: true,
+            is_complete: true,
             ..Survey::default()
         };
         (entries, survey)
@@ -176,14 +181,21 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
             ms: Budget::NEWEST.ms / part_count as u64,
             ..Budget::NEWEST
         };
-        let survey =
-            Survey::of(node, bucket, Among::Prefix(prefix.as_bytes()), budget, None).await?;
+        let survey = Survey::of(
+            node,
+            bucket,
+            KeyScope::Prefix(prefix.as_bytes()),
+            budget,
+            None,
+        )
+        .await?;
         (survey.entries(node, bucket, ROWS_MAX).await?, survey)
     };
+
     Ok(Content::Values {
         table: Table::of(bucket, &entries, None, TABLES_BYTES_MAX / part_count),
-        total: listing::total(survey.count, survey.is_whole),
-        newest_of: (!survey.is_whole).then_some(survey.count),
+        total: listing::total(survey.count, survey.is_complete),
+        newest_of: (!survey.is_complete).then_some(survey.count),
     })
 }
 
@@ -208,21 +220,24 @@ impl DevicePage {
             if part.error.is_some() || !buckets.contains(&part.bucket) {
                 continue;
             }
+
             let mut departed = node.presence.departed(&part.bucket, &part.prefix).await?;
             departed.retain(|it| !part.is_one_key || *it.id == *part.prefix);
             departed.retain(|it| part.present.iter().all(|present| *present.id != *it.id));
-            self.presence.extend(part.present.iter().map(|it| Seen {
-                bucket: part.bucket.clone(),
-                id: it.id.clone(),
-                sighting: Sighting::of_present(it),
-                machines: it.machines.join(", "),
-                value: data::shown_short(it.shown().as_bytes()),
-            }));
+
             self.presence
-                .extend(departed.iter().take(ROWS_MAX).map(|it| Seen {
+                .extend(part.present.iter().map(|present| PresenceRow {
                     bucket: part.bucket.clone(),
-                    id: it.id.to_string(),
-                    sighting: Sighting::of_departure(it),
+                    id: present.id.clone(),
+                    sighting: Sighting::of_present(present),
+                    machines: present.machines.join(", "),
+                    value: data::shown_short(present.shown().as_bytes()),
+                }));
+            self.presence
+                .extend(departed.iter().take(ROWS_MAX).map(|departure| PresenceRow {
+                    bucket: part.bucket.clone(),
+                    id: departure.id.to_string(),
+                    sighting: Sighting::of_departure(departure),
                     machines: String::new(),
                     value: String::new(),
                 }));
@@ -230,7 +245,7 @@ impl DevicePage {
         Ok(())
     }
 
-    /// Nothing ties a class to a fleet, so it looks for the device's id in each.
+    /// Looks up the device's id in every class, because nothing ties a class to a fleet.
     async fn add_objects(&mut self, node: &Node, visit: &Visit) {
         let classes = node.objects.classes();
         let views = join_all(
@@ -239,13 +254,14 @@ impl DevicePage {
                 .map(|class| node.objects.view(&visit.caller, class, &self.device.id)),
         )
         .await;
+
         let bytes_max = STATES_BYTES_MAX / views.iter().flatten().count().max(1);
         for (class, view) in classes.iter().zip(views) {
             match view {
                 Ok(view) => {
                     let json = view.state.as_ref().map(|state| state.get().as_bytes());
                     let state = json.map(|json| {
-                        preview::of("application/json", json, View::Fitting, bytes_max)
+                        preview::of("application/json", json, PreviewMode::Formatted, bytes_max)
                     });
                     self.objects.push((view, state));
                 }

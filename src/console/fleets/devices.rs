@@ -13,20 +13,20 @@ use ringfort_node::Node;
 use ringfort_proto::access::fleet::{self, Definition, Pattern};
 use ringfort_runtime::error::NodeError;
 
-/// Present ids that one page reads, over all patterns.
+/// The most present ids that one page reads, over all patterns.
 const PRESENT_MAX: usize = 10_000;
-/// Few enough to keep the blocked devices below them in reach.
+/// The rows of one page, few enough to keep the blocked devices below them in reach.
 const ROWS_MAX: usize = 25;
 
-/// A pattern with an id, split there.
+/// A pattern that contains the device's id, split into the parts before and after the id.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct IdPattern {
     pub bucket: String,
     head: String,
     tail: String,
 }
 
-/// Ordered so that the greatest of a device's ids speaks for the device.
+/// The presence of an id. A device with several ids has the greatest of their states.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     Departed,
@@ -37,14 +37,14 @@ pub enum Standing {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sighting {
     pub standing: Standing,
-    /// Of its arrival or departure.
+    /// The time of the id's arrival or departure.
     pub at: String,
-    /// Only its own machine knows its last renewal; the others know that it was within this time.
+    /// The id was renewed within this time. Only the machine that holds it knows exactly when.
     pub ttl: String,
 }
 
 #[derive(Default)]
-pub struct Choice {
+pub struct PresenceFilter {
     pub prefix: String,
     /// `online`, `departed`, or empty for all.
     pub only: String,
@@ -54,9 +54,9 @@ pub struct Choice {
 
 #[derive(Default)]
 pub struct Devices {
-    pub rows: Vec<Row>,
+    pub rows: Vec<PresenceDeviceRow>,
     pub online: u64,
-    /// Some of `online` are at a machine that is away.
+    /// Some of the devices in `online` are at a machine that is unreachable.
     has_unknown: bool,
     pub departed: u64,
     /// More ids are present than were read.
@@ -65,7 +65,7 @@ pub struct Devices {
     pub next: Option<String>,
 }
 
-pub struct Row {
+pub struct PresenceDeviceRow {
     pub id: String,
     pub url: String,
     pub sighting: Sighting,
@@ -80,7 +80,7 @@ pub fn url(fleet: &str, id: &str) -> String {
     )
 }
 
-impl Place {
+impl IdPattern {
     pub fn all_of(definition: &Definition) -> Vec<Self> {
         let mut all: Vec<_> = definition.patterns().filter_map(Self::of).collect();
         all.sort();
@@ -98,7 +98,7 @@ impl Place {
         })
     }
 
-    /// The device that reaches this id of presence.
+    /// Returns the device to which this pattern grants an id of presence.
     pub fn device<'i>(&self, id: &'i str) -> Option<&'i str> {
         let rest = id.strip_prefix(&self.head)?;
         let (device, tail) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -112,7 +112,7 @@ impl Place {
 }
 
 impl Standing {
-    /// Of an id that has not departed.
+    /// Parses the state of an id that has not departed.
     pub fn of(state: &str) -> Self {
         if state == "present" {
             Self::Online
@@ -123,24 +123,24 @@ impl Standing {
 }
 
 impl Sighting {
-    pub fn of_present(it: &Present) -> Self {
+    pub fn of_present(present: &Present) -> Self {
         Self {
-            standing: Standing::of(&it.state),
-            at: it.since.clone(),
-            ttl: it.ttl.clone(),
+            standing: Standing::of(&present.state),
+            at: present.since.clone(),
+            ttl: present.ttl.clone(),
         }
     }
 
-    pub fn of_departure(it: &Departure) -> Self {
+    pub fn of_departure(departure: &Departure) -> Self {
         Self {
             standing: Standing::Departed,
-            at: time::rfc3339(it.at_ms),
+            at: time::rfc3339(departure.at_ms),
             ttl: String::new(),
         }
     }
 }
 
-impl Choice {
+impl PresenceFilter {
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let text = |name| {
             query
@@ -154,13 +154,13 @@ impl Choice {
         })
     }
 
-    fn takes(&self, standing: Standing) -> bool {
+    fn accepts(&self, standing: Standing) -> bool {
         self.only.is_empty() || (self.only == "departed") == (standing == Standing::Departed)
     }
 }
 
 impl Devices {
-    /// Each value of [`Choice::only`], with its word and its count.
+    /// Returns each value of [`PresenceFilter::only`] with its label and its count.
     pub fn counts(&self) -> [(&'static str, &'static str, u64); 3] {
         [
             ("", "known", self.online + self.departed),
@@ -177,31 +177,36 @@ impl Devices {
         ]
     }
 
-    pub async fn of(node: &Node, name: &str, choice: &Choice) -> Result<Self, NodeError> {
+    pub async fn of(node: &Node, name: &str, choice: &PresenceFilter) -> Result<Self, NodeError> {
         let fleet = node.control.state().fleet(name)?.clone();
-        let (seen, is_partial) = sightings(node, &fleet.definition, &choice.prefix).await?;
-        let departed = seen
+        let (by_device, is_partial) = sightings(node, &fleet.definition, &choice.prefix).await?;
+
+        let departed = by_device
             .values()
             .filter(|it| it.standing == Standing::Departed)
             .count() as u64;
-        let has_unknown = seen.values().any(|it| it.standing == Standing::Unknown);
+        let has_unknown = by_device
+            .values()
+            .any(|it| it.standing == Standing::Unknown);
         let mut devices = Self {
-            online: seen.len() as u64 - departed,
+            online: by_device.len() as u64 - departed,
             has_unknown,
             departed,
             is_partial,
             ..Self::default()
         };
-        for (id, sighting) in seen
+
+        for (id, sighting) in by_device
             .into_iter()
-            .filter(|(id, it)| *id >= choice.from && choice.takes(it.standing))
+            .filter(|(id, sighting)| *id >= choice.from && choice.accepts(sighting.standing))
         {
             if devices.rows.len() == ROWS_MAX {
                 devices.next = Some(id);
                 break;
             }
+
             let is_blocked = fleet.blocked.contains(id.as_str());
-            let row = Row {
+            let row = PresenceDeviceRow {
                 url: url(name, &id),
                 id: data::shown(id.as_bytes()),
                 sighting,
@@ -213,25 +218,27 @@ impl Devices {
     }
 }
 
-/// By device, and whether present ids were left unread.
+/// Returns the greatest sighting of each device, and whether some present ids were not read.
 async fn sightings(
     node: &Node,
     definition: &Definition,
     prefix: &str,
 ) -> Result<(BTreeMap<String, Sighting>, bool), NodeError> {
     let buckets = node.presence.bucket_names();
-    let mut places = Place::all_of(definition);
-    places.retain(|place| buckets.contains(&place.bucket));
-    let mut seen = BTreeMap::<String, Sighting>::new();
+    let mut patterns = IdPattern::all_of(definition);
+    patterns.retain(|pattern| buckets.contains(&pattern.bucket));
+
+    let mut by_device = BTreeMap::<String, Sighting>::new();
     let mut is_partial = false;
-    for place in &places {
-        let prefix = format!("{}{prefix}", place.head);
+    for pattern in &patterns {
+        let prefix = format!("{}{prefix}", pattern.head);
         let listing = node
             .presence
-            .list(&place.bucket, &prefix, "", PRESENT_MAX / places.len())
+            .list(&pattern.bucket, &prefix, "", PRESENT_MAX / patterns.len())
             .await?;
-        let departed = node.presence.departed(&place.bucket, &prefix).await?;
+        let departed = node.presence.departed(&pattern.bucket, &prefix).await?;
         is_partial |= listing.next.is_some();
+
         let present = listing
             .ids
             .iter()
@@ -240,13 +247,12 @@ async fn sightings(
             .iter()
             .map(|it| (&*it.id, Sighting::of_departure(it)));
         for (id, sighting) in present.chain(departed) {
-            if let Some(device) = place
-                .device(id)
-                .filter(|device| seen.get(*device) < Some(&sighting))
+            if let Some(device) = pattern.device(id)
+                && by_device.get(device) < Some(&sighting)
             {
-                seen.insert(device.to_owned(), sighting);
+                by_device.insert(device.to_owned(), sighting);
             }
         }
     }
-    Ok((seen, is_partial))
+    Ok((by_device, is_partial))
 }

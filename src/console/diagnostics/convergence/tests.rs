@@ -1,4 +1,4 @@
-//! What the page says first.
+//! Tests of the page's headline and of each machine's explanation.
 
 use super::{light, sentence, why};
 use ringfort_base::id::NodeId;
@@ -37,24 +37,24 @@ fn three(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) 
 }
 
 #[test]
-fn the_worst_is_said_first() {
-    let said = |kind, sentence: &str| (kind, sentence.to_owned());
-    assert_eq!(three(|_| ()), said("ok", "All copies are equal."));
+fn the_headline_is_the_most_serious_finding() {
+    let headline = |kind, sentence: &str| (kind, sentence.to_owned());
+    assert_eq!(three(|_| ()), headline("ok", "All copies are equal."));
     assert_eq!(sentence(&[row(1, "a")]).0, "ok");
-    let looking = three(|rows| rows[1].data = None);
+    let comparing = three(|rows| rows[1].data = None);
     assert_eq!(
-        looking,
-        said("info", "Machine b is still comparing its data.")
+        comparing,
+        headline("info", "Machine b is still comparing its data.")
     );
     let damaged = three(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
     assert_eq!(
         damaged,
-        said("warn", "Machine b has found damaged data on the disk.")
+        headline("warn", "Machine b has found damaged data on the disk.")
     );
     let cut_off = three(|rows| rows[2].uncompared_s = Some(300));
     assert_eq!(
         cut_off,
-        said(
+        headline(
             "warn",
             "Machine c cannot be compared with this one, so the copies may differ."
         )
@@ -63,7 +63,7 @@ fn the_worst_is_said_first() {
         |rows: &mut [NodeConvergence]| (rows[1].verdict, rows[1].behind) = (Verdict::Behind, 3);
     assert_eq!(
         three(behind),
-        said(
+        headline(
             "warn",
             "Machine b does not have the last 3 changes of settings yet."
         )
@@ -80,7 +80,7 @@ fn the_worst_is_said_first() {
     });
     assert_eq!(
         data,
-        said(
+        headline(
             "warn",
             "2 pairs of copies differ for 14 s. They will be equal in about 9 s."
         )
@@ -91,7 +91,7 @@ fn the_worst_is_said_first() {
     });
     assert_eq!(
         away,
-        said(
+        headline(
             "warn",
             "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
         )
@@ -102,7 +102,7 @@ fn the_worst_is_said_first() {
     });
     assert_eq!(
         silent,
-        said(
+        headline(
             "warn",
             "Machines b and c do not answer: their copies are not compared."
         )
@@ -114,7 +114,7 @@ fn the_worst_is_said_first() {
     });
     assert_eq!(
         split,
-        said(
+        headline(
             "bad",
             "Machine b has different settings from the rest. This is an error in Ringfort: report it."
         )
