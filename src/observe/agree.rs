@@ -15,16 +15,16 @@ use ringfort_proto::cluster::member::message::Digests;
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Same,
-    /// It has not applied all commands that another node has.
+    /// The node has not yet applied all commands that another node has.
     Behind,
-    /// It differs in some [`Part`].
+    /// The node differs from the others in some part of its state.
     Differs,
-    /// It has sent no recent report.
+    /// The node has sent no recent report.
     Silent,
 }
 
 impl Verdict {
-    /// In the order of the API document.
+    /// All variants, in the order of the API document.
     pub const ALL: [Self; 4] = [Self::Same, Self::Behind, Self::Differs, Self::Silent];
 }
 
@@ -32,39 +32,42 @@ impl Verdict {
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "StatePart")]
 pub enum Part {
-    /// The control state. The histories have diverged.
+    /// The control state differs, so the histories have diverged.
     Control,
     Layout,
-    /// Which members are up. This is transient, or the network connects only some pairs.
+    /// The nodes disagree on which members are up. This is transient, unless the network connects
+    /// only some pairs of nodes.
     Members,
     /// A partition differs from another owner's copy, and is being repaired.
     Data,
 }
 
 impl Part {
-    /// In the order of the API document.
+    /// All variants, in the order of the API document.
     pub const ALL: [Self; 4] = [Self::Control, Self::Layout, Self::Members, Self::Data];
 }
 
+/// What a node reports about its own state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeClaim<'a> {
-    /// Another release may store the same state in another form.
+    /// The node's release. Another release may store the same state in another form.
     pub release: &'a str,
-    /// The last control command that it has applied.
+    /// The index of the last control command that the node has applied.
     pub applied: u64,
-    /// These may be slightly older than `applied`.
+    /// The digests may be slightly older than `applied`.
     pub digests: Digests,
 }
 
+/// The result of comparing one node with the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judged {
+pub struct Comparison {
     pub verdict: Verdict,
     pub differs_in: Vec<Part>,
-    /// Commands that another node has applied and this one has not.
+    /// The number of commands that another node has applied and this one has not.
     pub behind: u64,
 }
 
-/// `value` must serialize to the same bytes on every node.
+/// Hashes `value`, which must serialize to the same bytes on every node.
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here, and any test would find that bug.
@@ -73,75 +76,89 @@ pub fn digest(value: &impl Serialize) -> u64 {
     checksum::sha256_u64(&[&bytes])
 }
 
-/// Judges each node by its report, which is `None` if the node was not heard recently.
-pub fn judge(said: &[Option<NodeClaim<'_>>]) -> Vec<Judged> {
-    let furthest = said
+/// Compares each node with the others. A claim is `None` if the node has not reported recently.
+pub fn classify(claims: &[Option<NodeClaim<'_>>]) -> Vec<Comparison> {
+    let applied_max = claims
         .iter()
         .flatten()
-        .map(|said| said.applied)
+        .map(|claim| claim.applied)
         .max()
         .unwrap_or(0);
-    said.iter()
-        .map(|one| match one {
-            None => Judged {
+
+    claims
+        .iter()
+        .map(|claim| match claim {
+            None => Comparison {
                 verdict: Verdict::Silent,
                 differs_in: Vec::new(),
                 behind: 0,
             },
-            Some(one) => of(one, said, furthest.saturating_sub(one.applied)),
+            Some(claim) => {
+                compare_with_peers(claim, claims, applied_max.saturating_sub(claim.applied))
+            }
         })
         .collect()
 }
 
-fn of(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], behind: u64) -> Judged {
-    let odd = |part: Part| match part {
-        Part::Control => is_odd(one, all, |digests| digests.control),
-        Part::Layout => is_odd(one, all, |digests| digests.layout),
-        Part::Members => is_odd(one, all, |digests| digests.members),
-        Part::Data => one.digests.differing > 0,
+fn compare_with_peers(
+    claim: &NodeClaim<'_>,
+    claims: &[Option<NodeClaim<'_>>],
+    behind: u64,
+) -> Comparison {
+    let is_different = |part: Part| match part {
+        Part::Control => lacks_majority(claim, claims, |digests| digests.control),
+        Part::Layout => lacks_majority(claim, claims, |digests| digests.layout),
+        Part::Members => lacks_majority(claim, claims, |digests| digests.members),
+        Part::Data => claim.digests.differing > 0,
     };
-    let differs_in: Vec<Part> = Part::ALL.into_iter().filter(|part| odd(*part)).collect();
-    let is_split = differs_in
+    let differs_in: Vec<Part> = Part::ALL
+        .into_iter()
+        .filter(|part| is_different(*part))
+        .collect();
+
+    let has_diverged = differs_in
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
-    let verdict = match (is_split, behind, differs_in.is_empty()) {
+    let verdict = match (has_diverged, behind, differs_in.is_empty()) {
         (true, ..) => Verdict::Differs,
         (false, 1.., _) => Verdict::Behind,
         (false, 0, false) => Verdict::Differs,
         (false, 0, true) => Verdict::Same,
     };
-    Judged {
+    Comparison {
         verdict,
         differs_in,
         behind,
     }
 }
 
-/// Whether a node lacks a majority among the comparable nodes. If two nodes differ, both are odd.
-fn is_odd(
-    one: &NodeClaim<'_>,
-    all: &[Option<NodeClaim<'_>>],
+/// Whether at most half of the comparable nodes share the digest of `claim`. If there are only two
+/// and they differ, this holds for both.
+fn lacks_majority(
+    claim: &NodeClaim<'_>,
+    claims: &[Option<NodeClaim<'_>>],
     digest: impl Fn(&Digests) -> u64,
 ) -> bool {
-    let comparable = |other: &&NodeClaim<'_>| {
-        other.release == one.release && other.digests.applied == one.digests.applied
+    let is_comparable = |other: &&NodeClaim<'_>| {
+        other.release == claim.release && other.digests.applied == claim.digests.applied
     };
-    let others = all.iter().flatten().filter(comparable);
-    let mut like_it = 0;
-    let mut count = 0;
-    for other in others {
-        count += 1;
-        like_it += usize::from(digest(&other.digests) == digest(&one.digests));
+    let peers = claims.iter().flatten().filter(is_comparable);
+
+    let mut agreeing = 0;
+    let mut compared = 0;
+    for other in peers {
+        compared += 1;
+        agreeing += usize::from(digest(&other.digests) == digest(&claim.digests));
     }
-    like_it < count && like_it * 2 <= count
+    agreeing < compared && agreeing * 2 <= compared
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NodeClaim, Part, Verdict, digest, judge};
+    use super::{NodeClaim, Part, Verdict, classify, digest};
     use ringfort_proto::cluster::member::message::Digests;
 
-    fn said(applied: u64, control: u64) -> NodeClaim<'static> {
+    fn claim(applied: u64, control: u64) -> NodeClaim<'static> {
         let digests = Digests {
             applied,
             control,
@@ -155,38 +172,38 @@ mod tests {
         }
     }
 
-    fn verdicts(said: &[Option<NodeClaim<'_>>]) -> Vec<Verdict> {
-        judge(said)
+    fn verdicts(claims: &[Option<NodeClaim<'_>>]) -> Vec<Verdict> {
+        classify(claims)
             .into_iter()
-            .map(|judged| judged.verdict)
+            .map(|compared| compared.verdict)
             .collect()
     }
 
     #[test]
     fn who_applied_the_same_and_holds_the_same_is_the_same() {
         assert_eq!(
-            verdicts(&[Some(said(7, 1)), Some(said(7, 1)), Some(said(7, 1))]),
+            verdicts(&[Some(claim(7, 1)), Some(claim(7, 1)), Some(claim(7, 1))]),
             [Verdict::Same; 3]
         );
-        assert_eq!(verdicts(&[Some(said(7, 1))]), [Verdict::Same], "alone");
-        assert!(judge(&[]).is_empty());
+        assert_eq!(verdicts(&[Some(claim(7, 1))]), [Verdict::Same], "alone");
+        assert!(classify(&[]).is_empty());
     }
 
     #[test]
     fn who_applied_the_same_and_holds_something_else_differs() {
-        let judged = judge(&[Some(said(7, 1)), Some(said(7, 2)), Some(said(7, 1))]);
-        let differs_in: Vec<_> = judged
+        let compared = classify(&[Some(claim(7, 1)), Some(claim(7, 2)), Some(claim(7, 1))]);
+        let differs_in: Vec<_> = compared
             .iter()
-            .map(|judged| judged.differs_in.as_slice())
+            .map(|compared| compared.differs_in.as_slice())
             .collect();
         assert_eq!(
             differs_in,
             [&[][..], &[Part::Control, Part::Layout], &[]],
             "the one that most do not agree with"
         );
-        assert_eq!(judged[1].verdict, Verdict::Differs);
+        assert_eq!(compared[1].verdict, Verdict::Differs);
         assert_eq!(
-            verdicts(&[Some(said(7, 1)), Some(said(7, 2))]),
+            verdicts(&[Some(claim(7, 1)), Some(claim(7, 2))]),
             [Verdict::Differs; 2],
             "nobody knows which is right"
         );
@@ -194,30 +211,30 @@ mod tests {
 
     #[test]
     fn who_applied_less_is_behind_and_not_compared() {
-        let judged = judge(&[Some(said(7, 1)), Some(said(4, 2)), None]);
+        let compared = classify(&[Some(claim(7, 1)), Some(claim(4, 2)), None]);
         assert_eq!(
-            judged
+            compared
                 .iter()
-                .map(|judged| judged.behind)
+                .map(|compared| compared.behind)
                 .collect::<Vec<_>>(),
             [0, 3, 0]
         );
-        assert_eq!(judged[1].verdict, Verdict::Behind);
+        assert_eq!(compared[1].verdict, Verdict::Behind);
         // Its digests are a moment older than what it has applied.
         let late = NodeClaim {
             applied: 7,
-            ..said(4, 2)
+            ..claim(4, 2)
         };
         assert_eq!(
-            verdicts(&[Some(said(7, 1)), Some(late)]),
+            verdicts(&[Some(claim(7, 1)), Some(late)]),
             [Verdict::Same; 2]
         );
     }
 
     #[test]
-    fn of_whom_nothing_is_heard_is_silent() {
+    fn a_node_without_a_recent_report_is_silent() {
         assert_eq!(
-            verdicts(&[Some(said(7, 1)), None]),
+            verdicts(&[Some(claim(7, 1)), None]),
             [Verdict::Same, Verdict::Silent]
         );
     }
@@ -226,27 +243,27 @@ mod tests {
     fn another_release_may_store_the_same_in_another_form() {
         let other = NodeClaim {
             release: "1.2.0",
-            ..said(7, 2)
+            ..claim(7, 2)
         };
         assert_eq!(
-            verdicts(&[Some(said(7, 1)), Some(other)]),
+            verdicts(&[Some(claim(7, 1)), Some(other)]),
             [Verdict::Same; 2]
         );
     }
 
     #[test]
     fn members_and_data_differ_each_for_itself() {
-        let mut one = said(7, 1);
-        let mut two = said(7, 1);
+        let mut one = claim(7, 1);
+        let mut two = claim(7, 1);
         (one.digests.members, two.digests.differing) = (9, 1);
-        let judged = judge(&[Some(said(7, 1)), Some(one), Some(two)]);
+        let compared = classify(&[Some(claim(7, 1)), Some(one), Some(two)]);
         assert_eq!(
-            [&judged[1].differs_in[..], &judged[2].differs_in],
+            [&compared[1].differs_in[..], &compared[2].differs_in],
             [&[Part::Members][..], &[Part::Data]]
         );
-        assert_eq!(judged[0].verdict, Verdict::Same);
+        assert_eq!(compared[0].verdict, Verdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
-        (one, two) = (said(7, 1), said(7, 1));
+        (one, two) = (claim(7, 1), claim(7, 1));
         (one.digests.data, two.digests.data) = (Some(1), Some(2));
         assert_eq!(verdicts(&[Some(one), Some(two)]), [Verdict::Same; 2]);
     }

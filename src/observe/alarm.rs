@@ -72,7 +72,7 @@ pub struct Finding {
     pub to_do: String,
     /// How long the finding must last to become an alarm. The delay of its code applies if that is
     /// longer.
-    pub doubt_ms: u64,
+    pub raise_delay_ms: u64,
     pub facts: AlarmFacts,
 }
 
@@ -84,7 +84,7 @@ impl Finding {
             facts: AlarmFacts::from_cause(&cause),
             cause,
             to_do: to_do.into(),
-            doubt_ms: 0,
+            raise_delay_ms: 0,
         }
         .about(app)
     }
@@ -103,12 +103,12 @@ impl Finding {
     }
 }
 
-/// Something an operator should know.
+/// A problem that has lasted long enough to be shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alarm {
     pub code: Code,
     pub severity: Severity,
-    /// `cause` followed by `to_do`.
+    /// The full text: `cause` followed by `to_do`.
     pub text: String,
     pub cause: String,
     /// What to do, in one sentence.
@@ -116,7 +116,7 @@ pub struct Alarm {
     pub subject: Subject,
     pub node: Option<NodeId>,
     /// The peer that gossiped this alarm. `None` if this node detected it.
-    pub said_by: Option<NodeId>,
+    pub gossiped_by: Option<NodeId>,
     /// When the problem began, in wall milliseconds.
     pub since_ms: u64,
     /// The code of the active alarm that caused this one.
@@ -128,7 +128,7 @@ pub struct Alarm {
     pub facts: AlarmFacts,
 }
 
-/// An alarm as JSON. Its codes are text, because a newer release may know more of them.
+/// An active alarm. Its codes are strings, because a newer release may add codes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarm")]
 pub struct AlarmDocument {
@@ -177,7 +177,7 @@ impl From<&Alarm> for AlarmDocument {
             to_do: alarm.to_do.clone(),
             subject: alarm.subject.to_string(),
             node: alarm.node,
-            said_by: alarm.said_by,
+            said_by: alarm.gossiped_by,
             since: alarm.since(),
             follows_from: alarm.follows_from.map(|code| code.to_string()),
             follow: alarm.follow,
@@ -190,12 +190,13 @@ impl From<&Alarm> for AlarmDocument {
 /// The recent findings and their alarms.
 #[derive(Debug, Clone, Default)]
 pub struct Board {
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Key, BoardEntry>,
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
+struct BoardEntry {
     finding: Finding,
+    /// When the problem was first and last found, on the monotonic clock.
     first_ms: u64,
     last_ms: u64,
     /// The wall time of the first finding, set once the alarm is raised.
@@ -212,28 +213,38 @@ pub struct Moment {
 impl Board {
     /// Raises and clears alarms according to the current findings. A second call at the same moment
     /// changes nothing.
-    pub fn update(&mut self, found: Vec<Finding>, now: Moment) {
+    pub fn update(&mut self, findings: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
-        for finding in found {
-            let wait_ms = finding.key.code.delays().raise_ms.max(finding.doubt_ms);
-            let entry = self.entries.entry(finding.key).or_insert_with(|| Entry {
-                finding: finding.clone(),
-                first_ms: steady_ms,
-                last_ms: steady_ms,
-                raised_at_ms: None,
-            });
+        for finding in findings {
+            let wait_ms = finding
+                .key
+                .code
+                .delays()
+                .raise_ms
+                .max(finding.raise_delay_ms);
+            let entry = self
+                .entries
+                .entry(finding.key)
+                .or_insert_with(|| BoardEntry {
+                    finding: finding.clone(),
+                    first_ms: steady_ms,
+                    last_ms: steady_ms,
+                    raised_at_ms: None,
+                });
             entry.last_ms = entry.last_ms.max(steady_ms);
             entry.finding = finding;
-            let stood_ms = steady_ms.saturating_sub(entry.first_ms);
-            if entry.raised_at_ms.is_none() && stood_ms >= wait_ms {
-                entry.raised_at_ms = Some(wall_ms.saturating_sub(stood_ms));
+
+            let lasted_ms = steady_ms.saturating_sub(entry.first_ms);
+            if entry.raised_at_ms.is_none() && lasted_ms >= wait_ms {
+                entry.raised_at_ms = Some(wall_ms.saturating_sub(lasted_ms));
             }
         }
 
         self.entries.retain(|key, entry| {
-            let gone_ms = steady_ms.saturating_sub(entry.last_ms);
+            let absent_ms = steady_ms.saturating_sub(entry.last_ms);
             // A finding that is not an alarm yet starts over once it is missing from a check.
-            gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.delays().clear_ms)
+            absent_ms == 0
+                || (entry.raised_at_ms.is_some() && absent_ms < key.code.delays().clear_ms)
         });
 
         for entry in self.entries.values_mut() {
@@ -259,14 +270,14 @@ impl Board {
     }
 }
 
-impl Entry {
+impl BoardEntry {
     fn alarm(&self, since_ms: u64) -> Alarm {
         Alarm::new(self.finding.clone(), since_ms)
     }
 }
 
 impl Alarm {
-    /// An alarm without links to others. `since_ms` is wall time.
+    /// Creates an alarm that is not yet linked to its cause. `since_ms` is wall time.
     pub fn new(finding: Finding, since_ms: u64) -> Self {
         let Finding {
             key: Key { code, subject },
@@ -283,7 +294,7 @@ impl Alarm {
             to_do,
             subject,
             node: subject.node(),
-            said_by: None,
+            gossiped_by: None,
             since_ms,
             follows_from: None,
             follow: 0,
@@ -303,8 +314,9 @@ impl Alarm {
     /// only one SNMP trap.
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
-        // No node has the number 0.
+
         if is_merged {
+            // No node has the id 0, so this key cannot collide with that of a real node.
             Key {
                 code: self.code,
                 subject: Subject::Node(NodeId(0)),
@@ -339,6 +351,7 @@ impl Alarm {
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
             (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
         };
+
         let causes = self.code.follows_from();
         causes
             .iter()
@@ -407,12 +420,15 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         .collect();
     let root_of = |key: Key| {
         // The causes have no cycle, so no chain is longer than the number of codes.
-        (0..CODES.len()).fold(key, |at, _| parents.get(&at).copied().unwrap_or(at))
+        (0..CODES.len()).fold(key, |ancestor, _| {
+            parents.get(&ancestor).copied().unwrap_or(ancestor)
+        })
     };
 
-    let mut worst: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
+    // Find the worst severity and the size of each group.
+    let mut by_root: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
-        let (severity, members) = worst
+        let (severity, members) = by_root
             .entry(root_of(alarm.key()))
             .or_insert((alarm.severity, 0));
         *severity = (*severity).min(alarm.severity);
@@ -421,13 +437,13 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
 
     for alarm in &mut alarms {
         alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
-        let members = worst.get(&alarm.key()).map_or(0, |(_, members)| *members);
+        let members = by_root.get(&alarm.key()).map_or(0, |(_, members)| *members);
         alarm.follow = members.saturating_sub(1);
     }
 
     sort::by_key(&mut alarms, |alarm| {
         let root = root_of(alarm.key());
-        let severity = worst
+        let severity = by_root
             .get(&root)
             .map_or(alarm.severity, |(severity, _)| *severity);
         (severity, root, root != alarm.key(), alarm.key())

@@ -1,17 +1,20 @@
 //! Measures the share of time in which all data could be read and written. Each machine records
-//! what it saw. A moment is up if any machine saw it so, because the smaller side of a split cannot
-//! know. A moment that no machine saw is down.
+//! what it observes. A moment counts as up if any machine observed that, because the smaller side
+//! of a network split cannot know whether the other side serves. A moment that no machine observed
+//! counts as down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
 
+/// Availability is measured over the last 30 days.
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
-/// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record
-/// covers less time.
+/// The most spans in the record of one machine, which then takes about 200 KiB. With more changes
+/// than this in 30 days, the record covers less time.
 const SPANS_MAX: usize = 2000;
-/// A machine checks each second. One whose last check is older than this has stopped.
-const NEXT_LOOK_MS: u64 = 2000;
-const UNSEEN: &str = "no machine was running, or none that answers now has a record of this time";
+/// A machine checks each second, so one whose last check is older than this has stopped.
+const CHECK_AGE_MS_MAX: u64 = 2000;
+const UNOBSERVED_CAUSE: &str =
+    "no machine was running, or none that answers now has a record of this time";
 
 /// A period in which a machine saw the same state, in wall milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +26,8 @@ pub struct Span {
     pub cause: Option<String>,
 }
 
-/// What one machine saw, in order. Stored and sent as JSON; fields are only added.
+/// The spans that one machine has observed, in order. The record is stored and sent as JSON, so
+/// fields may only be added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     spans: Vec<Span>,
@@ -31,33 +35,34 @@ pub struct Record {
 
 /// Whether a machine has been running since its last check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Since {
-    Watching,
-    Away,
+pub enum SinceLastCheck {
+    Running,
+    Stopped,
 }
 
+/// The outages of the cluster between `from_ms` and `to_ms`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     pub from_ms: u64,
     pub to_ms: u64,
-    /// Oldest first, each with a cause.
+    /// The outages, oldest first. Each has a cause.
     pub outages: Vec<Span>,
 }
 
 impl Record {
-    /// Adds a check. Returns whether it begins a new span.
-    pub fn look(&mut self, now_ms: u64, since: Since, cause: Option<String>) -> bool {
+    /// Records the result of a check. Returns whether it begins a new span.
+    pub fn observe(&mut self, now_ms: u64, since: SinceLastCheck, cause: Option<String>) -> bool {
         // A step of the clock while the machine runs is not a gap.
-        if let Some(last) = self
-            .spans
-            .last_mut()
-            .filter(|last| since == Since::Watching && last.from_ms <= now_ms)
+        if let Some(last) = self.spans.last_mut()
+            && since == SinceLastCheck::Running
+            && last.from_ms <= now_ms
         {
             last.to_ms = now_ms;
             if last.cause == cause {
                 return false;
             }
         }
+
         if self.spans.len() >= SPANS_MAX {
             self.spans.remove(0);
         }
@@ -71,7 +76,8 @@ impl Record {
 }
 
 impl Summary {
-    /// Over the last 30 days, or from the first moment at which a machine saw the cluster up.
+    /// Summarizes the last 30 days, or the time since a machine first saw the cluster up if that is
+    /// shorter.
     pub fn of(records: &[Record], now_ms: u64) -> Self {
         let mut spans: Vec<&Span> = records
             .iter()
@@ -79,40 +85,45 @@ impl Summary {
             .filter(|span| span.from_ms <= now_ms)
             .collect();
         sort::by_key(&mut spans, |span| span.from_ms);
-        let up = || spans.iter().filter(|span| span.cause.is_none());
-        // End where all running machines have checked, because any machine's next check may show
-        // that the rest was up.
+        let up_spans = || spans.iter().filter(|span| span.cause.is_none());
+
+        // End the summary at a time that all running machines have checked, because the next check
+        // of any of them may show that the cluster was up afterwards.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)
             .max()
             .unwrap_or(now_ms)
             .min(now_ms);
-        let last_looks = records
+        let last_checks = records
             .iter()
             .filter_map(|record| Some(record.spans.last()?.to_ms));
-        let to_ms = last_looks
-            .filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms)
+        let to_ms = last_checks
+            .filter(|at_ms| at_ms + CHECK_AGE_MS_MAX > latest_ms)
             .fold(latest_ms, u64::min);
-        let from_ms = up()
+
+        let from_ms = up_spans()
             .next()
             .map_or(to_ms, |first| first.from_ms.min(to_ms))
             .max(to_ms.saturating_sub(WINDOW_MS));
+
+        // Every gap between the spans that were up is an outage.
         let mut outages = Vec::new();
-        let mut seen_ms = from_ms;
-        for (begin_ms, end_ms) in up()
+        let mut covered_until_ms = from_ms;
+        for (begin_ms, end_ms) in up_spans()
             .map(|span| (span.from_ms.min(to_ms), span.to_ms))
             .chain([(to_ms, to_ms)])
         {
-            if begin_ms > seen_ms {
+            if begin_ms > covered_until_ms {
                 outages.push(Span {
-                    from_ms: seen_ms,
+                    from_ms: covered_until_ms,
                     to_ms: begin_ms,
-                    cause: Some(cause(&spans, seen_ms, begin_ms)),
+                    cause: Some(outage_cause(&spans, covered_until_ms, begin_ms)),
                 });
             }
-            seen_ms = seen_ms.max(end_ms);
+            covered_until_ms = covered_until_ms.max(end_ms);
         }
+
         Self {
             from_ms,
             to_ms,
@@ -127,59 +138,62 @@ impl Summary {
             .sum()
     }
 
-    /// Rounded down to three decimals, so that any outage shows.
+    /// The availability in percent. It is rounded down to three decimals, so that any outage shows.
     pub fn percent(&self) -> f64 {
-        let all_ms = self.to_ms.saturating_sub(self.from_ms);
-        let thousandths = (all_ms.saturating_sub(self.down_ms()) * 100_000)
-            .checked_div(all_ms)
+        let total_ms = self.to_ms.saturating_sub(self.from_ms);
+        let thousandths = (total_ms.saturating_sub(self.down_ms()) * 100_000)
+            .checked_div(total_ms)
             .unwrap_or(100_000);
         thousandths as f64 / 1000.0
     }
 }
 
-/// The cause that a machine saw for longest, unless most of the time went unseen.
-fn cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
+/// The cause that a machine observed for longest, unless no machine observed most of the outage.
+fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
     let overlap = |span: &Span| {
         span.to_ms
             .min(to_ms)
             .saturating_sub(span.from_ms.max(from_ms))
     };
-    let mut seen_ms = from_ms;
-    let mut unseen_ms = 0;
+
+    let mut covered_until_ms = from_ms;
+    let mut unobserved_ms = 0;
     for span in spans.iter().filter(|span| overlap(span) > 0) {
-        unseen_ms += span.from_ms.saturating_sub(seen_ms);
-        seen_ms = seen_ms.max(span.to_ms);
+        unobserved_ms += span.from_ms.saturating_sub(covered_until_ms);
+        covered_until_ms = covered_until_ms.max(span.to_ms);
     }
-    unseen_ms += to_ms.saturating_sub(seen_ms);
-    let longest = spans
-        .iter()
-        .max_by_key(|span| overlap(span))
-        .filter(|_| 2 * unseen_ms <= to_ms - from_ms);
+    unobserved_ms += to_ms.saturating_sub(covered_until_ms);
+
+    if 2 * unobserved_ms > to_ms - from_ms {
+        return UNOBSERVED_CAUSE.to_owned();
+    }
+
+    let longest = spans.iter().max_by_key(|span| overlap(span));
     longest
         .and_then(|span| span.cause.clone())
-        .unwrap_or_else(|| UNSEEN.to_owned())
+        .unwrap_or_else(|| UNOBSERVED_CAUSE.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Record, Since, Summary, UNSEEN, WINDOW_MS};
+    use super::{Record, SinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
 
     /// One letter for each second: `u` up, `d` down, a blank for a machine that is off.
     fn record(seconds: &str) -> Record {
         let mut record = Record::default();
-        let mut since = Since::Away;
+        let mut since = SinceLastCheck::Stopped;
         for (second, letter) in (0..).zip(seconds.chars()) {
             if letter != ' ' {
-                record.look(
+                record.observe(
                     second * 1000,
                     since,
                     (letter == 'd').then(|| "too few".to_owned()),
                 );
             }
             since = if letter == ' ' {
-                Since::Away
+                SinceLastCheck::Stopped
             } else {
-                Since::Watching
+                SinceLastCheck::Running
             };
         }
         record
@@ -204,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_until_the_next_look_of_a_serving_machine_is_no_outage() {
+    fn the_time_until_the_next_check_of_a_serving_machine_is_no_outage() {
         assert_eq!(outages(&["uuu", "dddd"]), []);
     }
 
@@ -212,7 +226,7 @@ mod tests {
     fn time_that_nobody_saw_is_down() {
         assert_eq!(
             outages(&["uuu    duu", "uu     duu"]),
-            [(2, 8, UNSEEN.to_owned())]
+            [(2, 8, UNOBSERVED_CAUSE.to_owned())]
         );
         assert_eq!(
             outages(&["uuudddddd", "uu       "]),
@@ -237,13 +251,13 @@ mod tests {
     #[test]
     fn an_outage_leaves_the_window_and_a_step_of_the_clock_is_none() {
         let mut record = record("uudduu");
-        record.look(WINDOW_MS + 3000, Since::Watching, None);
+        record.observe(WINDOW_MS + 3000, SinceLastCheck::Running, None);
         assert_eq!(
             Summary::of(&[record.clone()], WINDOW_MS + 3000).down_ms(),
             1000
         );
         assert!(Summary::of(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
-        record.look(2 * WINDOW_MS, Since::Watching, None);
+        record.observe(2 * WINDOW_MS, SinceLastCheck::Running, None);
         assert_eq!(Summary::of(&[record], 2 * WINDOW_MS).outages, []);
     }
 

@@ -1,5 +1,5 @@
-//! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on
-//! disk and between nodes. Its size is bounded by construction, and it says what was cut.
+//! A crash report records what ended, when, on which node and why, with the evidence. It is JSON on
+//! disk and between nodes. Its size is bounded by construction, and it lists what was cut.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,22 +18,22 @@ pub mod repeats;
 #[cfg(test)]
 mod tests;
 
-/// The cause is usually in the last few lines.
+/// The log lines that a report keeps. The cause is usually in the last few.
 const CRASH_LOG_LINES: usize = 50;
 const CRASH_EVENTS: usize = 50;
-/// Enough for a long log line.
+/// The limit on one line of a report, which is enough for a long log line.
 const CRASH_LINE_BYTES: usize = 2048;
 
-/// Later versions only add members.
+/// The version of the format. Later versions only add members.
 pub const VERSION: u32 = 1;
-/// Digits of the time in an id: enough for some hundred years.
+/// The digits of the time in an id. They suffice until the year 2286.
 const TIME_DIGITS: usize = 13;
-/// Random hex digits in an id.
-const DRAW_DIGITS: usize = 8;
-/// Ringfort frames that go into the fingerprint.
+/// The number of random hex digits in an id.
+const RANDOM_DIGITS: usize = 8;
+/// The number of Ringfort's or the app's own frames that go into the fingerprint.
 const OWN_FRAMES: usize = 5;
 /// The start of a reason that is a guess, because nothing recorded how the run ended.
-pub const UNNOTED: &str = "it ended without a note on its disk";
+pub const UNRECORDED_EXIT_REASON: &str = "it ended without a note on its disk";
 const UNPRINTABLE: char = '\u{fffd}';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -42,15 +42,15 @@ const UNPRINTABLE: char = '\u{fffd}';
 pub enum Kind {
     Panic,
     Signal,
-    /// The kernel killed it for lack of memory.
+    /// The kernel killed the process for lack of memory.
     Oom,
-    /// Its runtime hung, and the supervisor killed it.
+    /// The process hung, and the supervisor killed it.
     Watchdog,
-    /// It exited with a status.
+    /// The process exited with a status.
     Exit,
     /// The worker and its supervisor ended at once.
     Power,
-    /// The vendor's app failed. The node goes on.
+    /// The vendor's app failed. The node keeps running.
     App,
 }
 
@@ -89,9 +89,9 @@ impl Kind {
 pub struct CrashId(String);
 
 impl CrashId {
-    pub fn new(at_ms: u64, node: NodeId, draw: u32) -> Self {
+    pub fn new(at_ms: u64, node: NodeId, random: u32) -> Self {
         Self(format!(
-            "{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}",
+            "{:0TIME_DIGITS$}-{node}-{random:0RANDOM_DIGITS$x}",
             at_ms.min(9_999_999_999_999)
         ))
     }
@@ -101,28 +101,30 @@ impl CrashId {
         let mut parts = text.split('-');
         let time = parts.next()?;
         let node = parts.next()?;
-        let draw = parts.next()?;
-        let digits =
+        let random = parts.next()?;
+
+        let is_decimal =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let is_hex = |text: &str| {
             text.bytes()
                 .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         };
-        let node_fits = digits(node)
+
+        let is_valid_node = is_decimal(node)
             && node
                 .parse::<u64>()
                 .is_ok_and(|number| number.to_string() == node);
-        let fits = time.len() == TIME_DIGITS
-            && digits(time)
-            && node_fits
-            && draw.len() == DRAW_DIGITS
-            && is_hex(draw);
-        (fits && parts.next().is_none()).then(|| Self(text.to_owned()))
+        let is_valid = time.len() == TIME_DIGITS
+            && is_decimal(time)
+            && is_valid_node
+            && random.len() == RANDOM_DIGITS
+            && is_hex(random);
+        (is_valid && parts.next().is_none()).then(|| Self(text.to_owned()))
     }
 
-    /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock
-    /// and counts as old: otherwise it would stay the newest, and push real ones out. A peer in the
-    /// wrong time zone is less than a day ahead.
+    /// The key by which reports are sorted, the oldest first. A report that is dated more than a
+    /// day ahead comes from a wrong clock and counts as old. Otherwise it would stay the newest,
+    /// and evict real ones. A peer in the wrong time zone is less than a day ahead.
     pub fn rank(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -176,7 +178,7 @@ pub struct Memory {
     pub resident: Option<u64>,
     /// The highest resident size.
     pub peak: Option<u64>,
-    /// The limit of its cgroup.
+    /// The memory limit of the process's cgroup.
     pub limit: Option<u64>,
     pub machine_free: Option<u64>,
 }
@@ -197,11 +199,11 @@ pub struct Report {
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
-    /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its
-    /// last sign of life.
+    /// When the crash happened, by that machine's wall clock. For a run whose end was not recorded,
+    /// this is the last time at which it is known to have been running.
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// The same in milliseconds since 1970.
+    /// The time of `at`, in milliseconds since 1970.
     pub at_ms: u64,
     pub release: String,
     /// The commit that was built.
@@ -214,14 +216,14 @@ pub struct Report {
     /// The exit code of the process, or 128 plus the number of the signal that ended it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_status: Option<i32>,
-    /// Whether it ended the process.
+    /// Whether the failure ended the process.
     pub fatal: bool,
-    /// Groups reports of one cause.
+    /// A hash that is equal for crashes with the same cause.
     pub fingerprint: String,
     /// Whether the node switched to its rescue console, after too many failed starts in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
-    /// Further failures with this cause that got no report of their own.
+    /// The number of further failures with this cause that got no report of their own.
     #[serde(default)]
     pub repeats: u64,
     /// When the last of the repeats happened, if that was after this report.
@@ -244,10 +246,10 @@ pub struct Report {
     /// The node's view of the members.
     #[serde(default)]
     pub members: Vec<String>,
-    /// Its work in progress, by kind of request.
+    /// The node's work in progress, by kind of request.
     #[serde(default)]
     pub doing: Vec<WorkInProgress>,
-    /// Its threads and what each waited for, if they could be inspected.
+    /// The process's threads and what each waited for, if they could be inspected.
     #[serde(default)]
     pub threads: Vec<String>,
     #[serde(default)]
@@ -285,7 +287,7 @@ pub struct Short {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_status: Option<i32>,
     pub fatal: bool,
-    /// Equal for crashes with the same cause.
+    /// A hash that is equal for crashes with the same cause.
     pub fingerprint: String,
     pub release: String,
     /// For a failure of the app, the app's version.
@@ -375,6 +377,7 @@ impl Report {
                 .replacen(&format!(" {version}: "), " 0.0.0: ", 1),
             None => self.reason.clone(),
         };
+
         let fingerprint = fingerprint(self.kind, &reason, &self.backtrace);
         Self {
             fingerprint,
@@ -383,7 +386,7 @@ impl Report {
         .bounded()
     }
 
-    /// At most [`CRASH_BYTES_MAX`] bytes.
+    /// Encodes the report as JSON. A bounded report takes at most [`CRASH_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }
@@ -393,6 +396,7 @@ impl Report {
         if bytes.len() > CRASH_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));
         }
+
         let report: Self = serde_json::from_slice(bytes)
             .map_err(|error| CrashError::Content(cut(error.to_string(), 200)))?;
         if report.id.node() != report.node {
@@ -423,64 +427,78 @@ impl Report {
         }
     }
 
+    /// Makes all texts printable, cuts them to their limits, and notes in `cut` which rows and
+    /// frames were dropped.
     fn bounded(mut self) -> Self {
-        let mut said = std::mem::take(&mut self.cut);
-        said.truncate(CRASH_ROWS);
-        let mut rows = |what: &str, rows: &mut Vec<String>, count: usize, newest: bool| {
-            let over = rows.len().saturating_sub(count);
-            if over > 0 {
-                said.push(format!("{over} of {} rows of {what}", rows.len()));
-                let gone = if newest { 0..over } else { count..rows.len() };
-                drop(rows.drain(gone));
-            }
-            for row in rows {
-                *row = line(std::mem::take(row), CRASH_LINE_BYTES);
-            }
-        };
-        self.log.iter_mut().for_each(hide_code);
+        let mut notes = std::mem::take(&mut self.cut);
+        notes.truncate(CRASH_ROWS);
+
+        let mut limit_rows =
+            |what: &str, rows: &mut Vec<String>, count: usize, keep_newest: bool| {
+                let excess = rows.len().saturating_sub(count);
+                if excess > 0 {
+                    notes.push(format!("{excess} of {} rows of {what}", rows.len()));
+                    let dropped = if keep_newest {
+                        0..excess
+                    } else {
+                        count..rows.len()
+                    };
+                    drop(rows.drain(dropped));
+                }
+                for row in rows {
+                    *row = line(std::mem::take(row), CRASH_LINE_BYTES);
+                }
+            };
+
+        self.log.iter_mut().for_each(redact_setup_code);
         migrate::quotes::remove_from_events(&mut self.events);
-        rows("the log", &mut self.log, CRASH_LOG_LINES, true);
-        rows("the events", &mut self.events, CRASH_EVENTS, true);
-        rows("the members", &mut self.members, CRASH_ROWS, false);
-        rows("the threads", &mut self.threads, CRASH_ROWS, false);
-        rows("the kernel's log", &mut self.kernel, CRASH_ROWS, true);
-        let mut room = CRASH_BACKTRACE_BYTES;
-        let deep = self.backtrace.len();
+
+        limit_rows("the log", &mut self.log, CRASH_LOG_LINES, true);
+        limit_rows("the events", &mut self.events, CRASH_EVENTS, true);
+        limit_rows("the members", &mut self.members, CRASH_ROWS, false);
+        limit_rows("the threads", &mut self.threads, CRASH_ROWS, false);
+        limit_rows("the kernel's log", &mut self.kernel, CRASH_ROWS, true);
+
+        let mut bytes_left = CRASH_BACKTRACE_BYTES;
+        let frame_count = self.backtrace.len();
         self.backtrace = std::mem::take(&mut self.backtrace)
             .into_iter()
             .map(|frame| line(frame, CRASH_LINE_BYTES))
             .take_while(|frame| {
-                let fits = frame.len() < room;
-                room = room.saturating_sub(frame.len() + 1);
+                let fits = frame.len() < bytes_left;
+                bytes_left = bytes_left.saturating_sub(frame.len() + 1);
                 fits
             })
             .collect();
-        if self.backtrace.len() < deep {
-            said.push(format!(
-                "{} of {deep} frames of the backtrace",
-                deep - self.backtrace.len()
+        if self.backtrace.len() < frame_count {
+            notes.push(format!(
+                "{} of {frame_count} frames of the backtrace",
+                frame_count - self.backtrace.len()
             ));
         }
+
         self.doing.truncate(CRASH_ROWS);
-        self.doing
-            .iter_mut()
-            .for_each(|doing| doing.what = line(std::mem::take(&mut doing.what), 64));
-        let short = |text: &mut String, max| *text = line(std::mem::take(text), max);
-        short(&mut self.reason, CRASH_LINE_BYTES);
-        [
+        for work in &mut self.doing {
+            work.what = line(std::mem::take(&mut work.what), 64);
+        }
+
+        let limit_text = |text: &mut String, max| *text = line(std::mem::take(text), max);
+        limit_text(&mut self.reason, CRASH_LINE_BYTES);
+        for text in [
             &mut self.name,
             &mut self.at,
             &mut self.release,
             &mut self.build,
             &mut self.fingerprint,
-        ]
-        .into_iter()
-        .for_each(|text| short(text, 256));
+        ] {
+            limit_text(text, 256);
+        }
         self.thread = self.thread.map(|text| line(text, 256));
         self.task = self.task.map(|text| line(text, 256));
         self.app_version = self.app_version.map(|text| line(text, 256));
         self.repeated_at = self.repeated_at.map(|text| line(text, 256));
-        self.cut = said.into_iter().map(|text| line(text, 256)).collect();
+
+        self.cut = notes.into_iter().map(|text| line(text, 256)).collect();
         self.cut.dedup();
         self
     }
@@ -489,9 +507,12 @@ impl Report {
 impl Short {
     /// Parses and bounds a summary from another node.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // The reason is the longest field.
-        let fits = bytes.len() <= 8 * CRASH_LINE_BYTES;
-        let short: Self = fits.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
+        // The limit follows from that of the reason, which is the longest field.
+        if bytes.len() > 8 * CRASH_LINE_BYTES {
+            return None;
+        }
+
+        let short: Self = serde_json::from_slice(bytes).ok()?;
         (short.id.node() == short.node).then(|| Self {
             name: line(short.name, 256),
             at: line(short.at, 256),
@@ -513,11 +534,11 @@ impl Short {
 /// Removes the code that creates the first user. It appears on standard error, and reports leave
 /// the site for support. This also runs when a report is read, because older releases stored the
 /// code.
-fn hide_code(line: &mut String) {
+fn redact_setup_code(line: &mut String) {
     if let Some((before, rest)) = line.split_once(" code=\"") {
         *line = format!(
             "{before} code=(not written){}",
-            rest.split_once('"').map_or("", |(_code, behind)| behind)
+            rest.split_once('"').map_or("", |(_code, after)| after)
         );
     }
 }
@@ -525,18 +546,19 @@ fn hide_code(line: &mut String) {
 /// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the
 /// direction of text, or needs more than one escape byte in JSON.
 pub fn line(text: String, max: usize) -> String {
-    let bad = |c: char| {
+    let is_unprintable = |c: char| {
         c.is_control()
             || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}')
     };
+
     let text = cut(text, max);
-    if text.contains(bad) {
+    if text.contains(is_unprintable) {
         let clean: String = text
             .chars()
             .map(|c| {
                 if c == '\t' {
                     ' '
-                } else if bad(c) {
+                } else if is_unprintable(c) {
                     UNPRINTABLE
                 } else {
                     c
@@ -551,53 +573,55 @@ pub fn line(text: String, max: usize) -> String {
 /// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of
 /// Ringfort or the app.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
-    let own = own_frames(kind, backtrace).map(|frame| {
+    let frames = own_frames(kind, backtrace).map(|frame| {
         if kind == Kind::App {
             without_position(frame)
         } else {
             frame
         }
     });
-    let own = Vec::from_iter(own);
+    let frames = Vec::from_iter(frames);
+
     let digest = checksum::sha256(&[
         kind.name().as_bytes(),
         b"\n",
-        normal(reason).as_bytes(),
+        without_numbers(reason).as_bytes(),
         b"\n",
-        own.join("\n").as_bytes(),
+        frames.join("\n").as_bytes(),
     ]);
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
 /// The innermost frames of Ringfort, or for a failure of the app those of the app.
 pub fn own_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
-    let own = backtrace
+    let frames = backtrace
         .iter()
         .filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
-    let own = own
-        .filter(|frame| !is_ours_to_report(frame))
+    let frames = frames
+        .filter(|frame| !is_panic_hook(frame))
         .take(OWN_FRAMES);
-    own.map(move |frame| {
+    frames.map(move |frame| {
         if kind == Kind::App {
             frame.as_str()
         } else {
-            bare(frame)
+            without_number_and_hash(frame)
         }
     })
 }
 
-/// The panic hook is in the backtrace of every panic.
-fn is_ours_to_report(frame: &str) -> bool {
+/// The panic hook is in the backtrace of every panic, so its frames identify no cause.
+fn is_panic_hook(frame: &str) -> bool {
     frame.contains("::crashes::panic_hook::")
 }
 
-/// The function and file of `NAME (FILE:LINE:COLUMN)`. Any edit above a fault moves its line.
+/// Reduces `NAME (FILE:LINE:COLUMN)` to the function and the file, because any edit above a fault
+/// moves its line.
 fn without_position(frame: &str) -> &str {
     frame.rsplitn(3, ':').last().unwrap_or(frame)
 }
 
-/// A frame without its number and without the hash of the build.
-fn bare(frame: &str) -> &str {
+/// Removes a frame's number and its symbol hash, which differs between builds.
+fn without_number_and_hash(frame: &str) -> &str {
     let frame = frame.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == ' ');
     match frame.rsplit_once("::h") {
         Some((name, hash))
@@ -610,18 +634,18 @@ fn bare(frame: &str) -> &str {
 }
 
 /// Replaces each word that contains a digit, such as an address, by `#`.
-fn normal(reason: &str) -> String {
-    let mut normal = String::new();
+fn without_numbers(reason: &str) -> String {
+    let mut normalized = String::new();
     for word in reason.split_inclusive(|c: char| !c.is_alphanumeric()) {
         let (word, end) = match word.char_indices().last() {
             Some((at, c)) if !c.is_alphanumeric() => word.split_at(at),
             Some(_) | None => (word, ""),
         };
         let varies = word.bytes().any(|byte| byte.is_ascii_digit());
-        normal.push_str(if varies { "#" } else { word });
-        normal.push_str(end);
+        normalized.push_str(if varies { "#" } else { word });
+        normalized.push_str(end);
     }
-    normal
+    normalized
 }
 
 /// Extracts the function names from a backtrace of the standard library, without source locations.
@@ -639,8 +663,8 @@ pub fn frames(backtrace: &str) -> Vec<String> {
         .collect()
 }
 
-pub fn signal_in_words(signal: i32) -> String {
-    let (name, means) = match signal {
+pub fn describe_signal(signal: i32) -> String {
+    let (name, description) = match signal {
         1 => ("SIGHUP", "its terminal went away"),
         2 => ("SIGINT", "interrupted from a terminal"),
         3 => ("SIGQUIT", "told to quit from a terminal"),
@@ -664,5 +688,5 @@ pub fn signal_in_words(signal: i32) -> String {
         31 => ("SIGSYS", "a system call that it may not make"),
         other => return format!("signal {other}"),
     };
-    format!("{name}: {means}")
+    format!("{name}: {description}")
 }

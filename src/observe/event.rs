@@ -28,7 +28,7 @@ const REPAIR_IDLE_CHECKS: u8 = 3;
 /// A node's repairs within this time become one timeline entry. That allows thirty entries an hour,
 /// so a page of the timeline spans hours even if all nodes repair constantly. The delay is short
 /// enough for the entry to be linked to its cause (`TIMELINE_CAUSE_MS`).
-const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
+const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -39,7 +39,7 @@ pub struct ClusterSnapshot {
     /// The number of the staged plan.
     pub staged: Option<u64>,
     pub alarms: BTreeMap<Key, AlarmSnapshot>,
-    /// Wall time, to report how long an alarm lasted.
+    /// The wall time of the snapshot. It serves to report how long an alarm lasted.
     pub at_ms: u64,
     /// The leader of the control group and its term, or the last known one.
     pub leader: Option<(NodeId, u64)>,
@@ -200,7 +200,7 @@ impl Kind {
         KINDS.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Whether events of this kind go to disk. Transient ones do not.
+    /// Whether events of this kind are stored on disk.
     pub fn is_kept(self) -> bool {
         !matches!(self, Self::LayoutPhase)
     }
@@ -240,7 +240,7 @@ impl Event {
         }
     }
 
-    /// An operator's command.
+    /// Creates the event for an operator's command.
     pub fn ordered(entry: &audit::Entry) -> Self {
         let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
         Self {
@@ -297,30 +297,30 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
         machine_label(node, member.map(|member| member.name.as_str()))
     };
 
-    if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
-        && was != now
+    if let (Some((previous, _)), Some((current, term))) = (before.leader, after.leader)
+        && previous != current
     {
         let text = format!(
             "{} now manages the settings instead of {}, in term {term}",
-            machine(now),
-            machine(was)
+            machine(current),
+            machine(previous)
         );
         let facts = EventFacts {
-            node: Some(was),
+            node: Some(previous),
             ..EventFacts::default()
         };
         events.push(Event {
             epoch: term,
             facts,
-            ..Event::of_node(Kind::LeaderChanged, now, text)
+            ..Event::of_node(Kind::LeaderChanged, current, text)
         });
     }
 
     match (&before.paused, &after.paused) {
-        (was, Some(why)) if was.as_ref() != Some(why) => {
+        (previous, Some(reason)) if previous.as_ref() != Some(reason) => {
             events.push(Event::of_cluster(
                 Kind::HandoffPaused,
-                format!("the copying of data is paused: {why}"),
+                format!("the copying of data is paused: {reason}"),
             ));
         }
         (Some(_), None) => {
@@ -333,9 +333,9 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
     }
 
     match (&before.recovering, &after.recovering) {
-        (None, Some((node, why))) => {
+        (None, Some((node, reason))) => {
             let text = format!(
-                "{} lost data and gets it back from the others: {why}",
+                "{} lost data and gets it back from the others: {reason}",
                 machine(*node)
             );
             events.push(Event::of_node(Kind::RecoveryBegun, *node, text));
@@ -357,7 +357,7 @@ pub struct Repaired {
     pub keys: u64,
     /// The number of separate bursts.
     pub times: u64,
-    /// From the first repair to the last.
+    /// The time from the first repair to the last.
     pub over_ms: u64,
 }
 
@@ -369,16 +369,16 @@ pub struct Repairs {
     idle_checks: u8,
     /// The unreported repairs, and when they began.
     unreported: Option<(Repaired, u64)>,
-    /// The last report, on the steady clock.
-    told_ms: Option<u64>,
+    /// When repairs were last reported, on the monotonic clock.
+    reported_ms: Option<u64>,
 }
 
 impl Repairs {
-    /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the
-    /// last report was recent.
-    pub fn look(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
-        let new = count.saturating_sub(self.last_total);
-        if new > 0 {
+    /// Records the total of repaired keys. Returns the unreported repairs once they pause, unless
+    /// the last report was recent.
+    pub fn observe(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
+        let new_keys = count.saturating_sub(self.last_total);
+        if new_keys > 0 {
             let new_bursts = u64::from(self.idle_checks >= REPAIR_IDLE_CHECKS);
             let (pending, since_ms) = self.unreported.unwrap_or((
                 Repaired {
@@ -391,29 +391,30 @@ impl Repairs {
             let over_ms = now_ms.saturating_sub(since_ms);
             self.unreported = Some((
                 Repaired {
-                    keys: pending.keys + new,
+                    keys: pending.keys + new_keys,
                     times: pending.times + new_bursts,
                     over_ms,
                 },
                 since_ms,
             ));
         }
-        self.idle_checks = if new == 0 {
+
+        self.idle_checks = if new_keys == 0 {
             self.idle_checks.saturating_add(1)
         } else {
             0
         };
         self.last_total = count;
 
-        let was_just_reported = self
-            .told_ms
-            .is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
+        let was_just_reported = self.reported_ms.is_some_and(|reported_ms| {
+            now_ms.saturating_sub(reported_ms) < REPAIR_REPORT_INTERVAL_MS
+        });
         if self.idle_checks < REPAIR_IDLE_CHECKS || was_just_reported {
             return None;
         }
 
         let report = self.end()?;
-        self.told_ms = Some(now_ms);
+        self.reported_ms = Some(now_ms);
         Some(report)
     }
 
@@ -425,8 +426,8 @@ impl Repairs {
 
 fn member_events(
     node: NodeId,
-    was: Option<&MemberSnapshot>,
-    now: &MemberSnapshot,
+    previous: Option<&MemberSnapshot>,
+    current: &MemberSnapshot,
     events: &mut Vec<Event>,
 ) {
     let MemberSnapshot {
@@ -436,7 +437,7 @@ fn member_events(
         status,
         reason,
         drained,
-    } = now;
+    } = current;
     let mut emit = |kind, text: String| {
         events.push(Event::of_node(
             kind,
@@ -445,11 +446,11 @@ fn member_events(
         ))
     };
 
-    let previous_state = was.map(|was| was.state);
+    let previous_state = previous.map(|previous| previous.state);
     match state {
         MemberState::Removed => {
             // A removed node causes no other events.
-            if previous_state.is_some_and(|was| was != MemberState::Removed) {
+            if previous_state.is_some_and(|previous| previous != MemberState::Removed) {
                 emit(
                     Kind::MemberRemoved,
                     "is removed from the cluster".to_owned(),
@@ -465,15 +466,15 @@ fn member_events(
         }
         MemberState::Joining | MemberState::Member | MemberState::Leaving => {}
     }
-    if previous_state.is_none_or(|was| was == MemberState::Removed) {
+
+    if previous_state.is_none_or(|previous| previous == MemberState::Removed) {
         emit(Kind::MemberJoined, "joined the cluster".to_owned());
     }
 
-    let is_known =
-        |was: &&MemberSnapshot| !was.addresses.is_empty() && was.state != MemberState::Removed;
-    if let Some(was) = was
-        .filter(is_known)
-        .filter(|was| was.addresses != *addresses)
+    if let Some(previous) = previous
+        && !previous.addresses.is_empty()
+        && previous.state != MemberState::Removed
+        && previous.addresses != *addresses
     {
         let list = |addresses: &[String]| addresses.join(", ");
         emit(
@@ -481,14 +482,14 @@ fn member_events(
             format!(
                 "has another address: {}, before {}",
                 list(addresses),
-                list(&was.addresses)
+                list(&previous.addresses)
             ),
         );
     }
 
     // A node that was just admitted and has not sent anything yet is not reported as down.
-    let is_never_seen = was.is_none() && *status == Status::Down;
-    if was.map(|was| was.status) != Some(*status) && !is_never_seen {
+    let is_never_seen = previous.is_none() && *status == Status::Down;
+    if previous.map(|previous| previous.status) != Some(*status) && !is_never_seen {
         let kind = match status {
             Status::Up => Kind::MemberUp,
             Status::Suspect => Kind::MemberSuspect,
@@ -499,9 +500,12 @@ fn member_events(
         emit(kind, (*reason).to_owned());
     }
 
-    match (was.and_then(|was| was.drained.as_ref()), drained) {
-        (before, Some(why)) if before != Some(why) => {
-            emit(Kind::MemberDrained, format!("sends devices away: {why}"))
+    match (
+        previous.and_then(|previous| previous.drained.as_ref()),
+        drained,
+    ) {
+        (before, Some(reason)) if before != Some(reason) => {
+            emit(Kind::MemberDrained, format!("sends devices away: {reason}"))
         }
         (Some(_), None) => emit(Kind::MemberUndrained, "takes devices again".to_owned()),
         (_, _) => {}
@@ -510,7 +514,7 @@ fn member_events(
 
 fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     match (before.staged, after.staged) {
-        (was, Some(number)) if was != Some(number) => {
+        (previous, Some(number)) if previous != Some(number) => {
             let text = format!("plan {number} waits to be committed");
             events.push(Event {
                 epoch: number,
@@ -527,14 +531,14 @@ fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut V
     }
 }
 
-fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
+fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut Vec<Event>) {
     let LayoutSnapshot {
         planned,
         settled,
         both,
         read_next,
-    } = now;
-    if was.planned != planned {
+    } = current;
+    if previous.planned != planned {
         let text = format!("data is distributed anew, in layout version {planned}");
         events.push(Event {
             epoch: planned,
@@ -542,9 +546,9 @@ fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Even
         });
     }
 
-    let phases = |seen: LayoutSnapshot| (seen.both > 0, seen.read_next > 0);
+    let phases = |layout: LayoutSnapshot| (layout.both > 0, layout.read_next > 0);
     let is_moving = both + read_next > 0;
-    if is_moving && phases(was) != phases(now) {
+    if is_moving && phases(previous) != phases(current) {
         let text = format!(
             "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from \
              their new machines already"
@@ -553,7 +557,7 @@ fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Even
     }
 
     // This also reports a transition that began and ended between two snapshots.
-    if !is_moving && (was.both + was.read_next > 0 || was.planned != planned) {
+    if !is_moving && (previous.both + previous.read_next > 0 || previous.planned != planned) {
         events.push(Event::of_cluster(
             Kind::LayoutAtRest,
             "all data is in place".to_owned(),
@@ -649,6 +653,7 @@ impl RecentEvents {
     pub fn push(&mut self, event: NumberedEvent) {
         self.last = event.seq;
         self.events.push_back(event);
+
         let expired = self.expired();
         self.events
             .retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());

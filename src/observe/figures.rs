@@ -12,7 +12,8 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 /// The log target of samples.
 pub const TARGET: &str = "figures";
 
-/// Variants are appended, never reordered: charts and tables follow their order.
+/// A measured quantity. Variants are appended, never reordered, because charts and tables follow
+/// their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
     /// The resident bytes of the process.
@@ -25,7 +26,7 @@ pub enum Figure {
     DiskFree,
     /// The change of the free bytes per second.
     DiskRate,
-    /// Per cent of the machine's processors.
+    /// The load, as a percentage of the machine's processors.
     Load,
     /// Reads per second. The other requests are counted likewise.
     Gets,
@@ -47,6 +48,7 @@ pub enum Figure {
     SyncP99,
     /// Bytes that wait for the index.
     Overlay,
+    /// The requests in progress.
     Inside,
     /// Bytes that wait for other nodes.
     Lanes,
@@ -83,23 +85,23 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::Lag, "lag_ms"),
 ];
 
-/// One sample.
+/// The values of a node's figures at one moment.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Look {
+pub struct FigureSample {
     pub stamp: Stamp,
     pub figures: BTreeMap<Figure, f64>,
 }
 
-impl Look {
+impl FigureSample {
     pub fn of(&self, figure: Figure) -> f64 {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
     pub fn to_record(&self, node: NodeId, n: u64) -> Record {
-        let known = FIGURES
+        let values = FIGURES
             .iter()
             .map(|(figure, name)| (*name, self.of(*figure)));
-        let some = known.filter(|(_, value)| value.is_finite() && value.abs() >= LEAST);
+        let significant = values.filter(|(_, value)| value.is_finite() && value.abs() >= VALUE_MIN);
         Record {
             stamp: self.stamp,
             node,
@@ -107,15 +109,15 @@ impl Look {
             level: Level::Info,
             target: TARGET.to_owned(),
             message: String::new(),
-            fields: some
+            fields: significant
                 .map(|(name, value)| (name.to_owned(), text(value)))
                 .collect(),
             spans: Vec::new(),
         }
     }
 
-    /// `None` if the record is not a sample. Unknown fields are ignored, because a later release
-    /// may measure more.
+    /// Reads a sample from a log record, or returns `None` if the record is not one. Unknown fields
+    /// are ignored, because a later release may measure more.
     pub fn of_record(record: &Record) -> Option<Self> {
         let read = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;
@@ -129,10 +131,10 @@ impl Look {
     }
 }
 
-/// Smaller values are omitted.
-const LEAST: f64 = 0.05;
+/// A value of smaller magnitude is omitted from a record.
+const VALUE_MIN: f64 = 0.05;
 
-/// Formats with one decimal, unless that is 0.
+/// Formats a value with one decimal, which is left out if it is 0.
 pub fn text(value: f64) -> String {
     let text = format!("{value:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
@@ -140,25 +142,25 @@ pub fn text(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{FIGURES, Figure, Look};
+    use super::{FIGURES, Figure, FigureSample};
     use crate::logline::{LOG_FIELDS_MAX, Record, head};
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
     #[test]
-    fn a_look_is_a_line_and_a_line_a_look() {
+    fn a_sample_round_trips_through_a_log_line() {
         let values = FIGURES
             .iter()
             .enumerate()
             .map(|(at, (figure, _))| (*figure, at as f64 * -1234.5 - 1.0));
-        let look = Look {
+        let sample = FigureSample {
             stamp: Stamp::of_ms(1_790_000_000_000),
             figures: values.collect(),
         };
-        let line = look.to_record(NodeId(3), 7).encode();
+        let line = sample.to_record(NodeId(3), 7).encode();
         assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
         let read = Record::parse(&line).unwrap();
-        assert_eq!(Look::of_record(&read), Some(look), "{read:?}");
+        assert_eq!(FigureSample::of_record(&read), Some(sample), "{read:?}");
         assert!(
             FIGURES.len() <= LOG_FIELDS_MAX && line.len() < 1024,
             "{} bytes",
@@ -174,11 +176,11 @@ mod tests {
             (Figure::Puts, 0.04),
             (Figure::Tasks, 60.0),
         ];
-        let look = Look {
+        let sample = FigureSample {
             stamp: Stamp::of_ms(5),
             figures: figures.into(),
         };
-        let mut record = look.to_record(NodeId(1), 1);
+        let mut record = sample.to_record(NodeId(1), 1);
         assert_eq!(
             record.fields.clone().into_iter().collect::<Vec<_>>(),
             [("tasks".to_owned(), "60".to_owned())]
@@ -186,7 +188,7 @@ mod tests {
         for (name, value) in [("get_per_s", "many"), ("lag_ms", "inf"), ("of_later", "1")] {
             record.fields.insert(name.to_owned(), value.to_owned());
         }
-        let read = Look::of_record(&record).unwrap();
+        let read = FigureSample::of_record(&record).unwrap();
         assert_eq!(
             (
                 read.figures.len(),
@@ -196,6 +198,6 @@ mod tests {
             (1, 60.0, 0.0)
         );
         record.target = "timeline".to_owned();
-        assert_eq!(Look::of_record(&record), None);
+        assert_eq!(FigureSample::of_record(&record), None);
     }
 }

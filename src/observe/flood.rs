@@ -1,27 +1,26 @@
-//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. It
-//! reports the count now and then with a line that passes, or once the site is quiet.
+//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. The
+//! count is reported at intervals with a line that passes, or once the site is quiet.
 
 use std::collections::BTreeMap;
 
-/// Lines that one call site may log at once: a burst that is still readable.
+/// The lines that one call site may log at once. A burst of this size is still readable.
 const LOG_SITE_BURST: u32 = 500;
-/// The sustained rate of one call site. Beyond it a count says enough.
+/// The sustained rate of one call site. Lines beyond it are only counted.
 const LOG_SITE_PER_SECOND: u32 = 50;
 /// The shortest interval between reports of a site's dropped lines, and the quiet time after which
 /// they are reported without a line.
-const LOG_SITE_TELL_MS: u64 = 1000;
+const LOG_SITE_REPORT_MS: u64 = 1000;
 
-/// The tokens that one line costs.
-const LINE: u64 = 1000;
+const TOKENS_PER_LINE: u64 = 1000;
 
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
-    /// In thousandths of a line.
+    /// The remaining budget, in thousandths of a line.
     tokens: u64,
     at_ms: u64,
     dropped: u64,
     /// When dropped lines were last reported.
-    told_ms: Option<u64>,
+    reported_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,51 +35,54 @@ pub enum Verdict {
 /// The buckets of all call sites. The program's code bounds their number.
 #[derive(Debug)]
 pub struct Flood<P> {
-    places: BTreeMap<P, Bucket>,
+    sites: BTreeMap<P, Bucket>,
     dropped: u64,
 }
 
 impl<P> Default for Flood<P> {
     fn default() -> Self {
         Self {
-            places: BTreeMap::new(),
+            sites: BTreeMap::new(),
             dropped: 0,
         }
     }
 }
 
 impl<P: Ord + Copy> Flood<P> {
-    pub fn handle_line(&mut self, place: P, now_ms: u64) -> Verdict {
-        let full = u64::from(LOG_SITE_BURST) * LINE;
-        let bucket = self.places.entry(place).or_insert(Bucket {
-            tokens: full,
+    pub fn handle_line(&mut self, site: P, now_ms: u64) -> Verdict {
+        let capacity = u64::from(LOG_SITE_BURST) * TOKENS_PER_LINE;
+        let bucket = self.sites.entry(site).or_insert(Bucket {
+            tokens: capacity,
             at_ms: now_ms,
             dropped: 0,
-            told_ms: None,
+            reported_ms: None,
         });
-        let since_ms = now_ms.saturating_sub(bucket.at_ms);
-        bucket.tokens = full.min(
+
+        let elapsed_ms = now_ms.saturating_sub(bucket.at_ms);
+        bucket.tokens = capacity.min(
             bucket
                 .tokens
-                .saturating_add(since_ms.saturating_mul(u64::from(LOG_SITE_PER_SECOND))),
+                .saturating_add(elapsed_ms.saturating_mul(u64::from(LOG_SITE_PER_SECOND))),
         );
         bucket.at_ms = now_ms.max(bucket.at_ms);
-        if let Some(tokens) = bucket.tokens.checked_sub(LINE) {
+
+        if let Some(tokens) = bucket.tokens.checked_sub(TOKENS_PER_LINE) {
             bucket.tokens = tokens;
-            // In a flood few lines pass, and a count with each would double the volume.
-            let due = bucket
-                .told_ms
-                .is_none_or(|told_ms| now_ms.saturating_sub(told_ms) >= LOG_SITE_TELL_MS);
-            let dropped = if due {
+            // In a flood few lines pass, and reporting a count with each would double the volume.
+            let is_report_due = bucket
+                .reported_ms
+                .is_none_or(|reported_ms| now_ms.saturating_sub(reported_ms) >= LOG_SITE_REPORT_MS);
+            let dropped = if is_report_due {
                 std::mem::take(&mut bucket.dropped)
             } else {
                 0
             };
             if dropped > 0 {
-                bucket.told_ms = Some(now_ms);
+                bucket.reported_ms = Some(now_ms);
             }
             return Verdict::Taken { dropped };
         }
+
         bucket.dropped += 1;
         self.dropped += 1;
         Verdict::Dropped
@@ -88,13 +90,13 @@ impl<P: Ord + Copy> Flood<P> {
 
     /// The call sites that have gone quiet, each with its unreported dropped lines.
     pub fn handle_timeout(&mut self, now_ms: u64) -> Vec<(P, u64)> {
-        let mut told = Vec::new();
-        for (place, bucket) in &mut self.places {
-            if bucket.dropped > 0 && now_ms.saturating_sub(bucket.at_ms) >= LOG_SITE_TELL_MS {
-                told.push((*place, std::mem::take(&mut bucket.dropped)));
+        let mut reports = Vec::new();
+        for (site, bucket) in &mut self.sites {
+            if bucket.dropped > 0 && now_ms.saturating_sub(bucket.at_ms) >= LOG_SITE_REPORT_MS {
+                reports.push((*site, std::mem::take(&mut bucket.dropped)));
             }
         }
-        told
+        reports
     }
 
     pub fn dropped(&self) -> u64 {
@@ -107,18 +109,20 @@ mod tests {
     use super::{Flood, LOG_SITE_BURST, LOG_SITE_PER_SECOND, Verdict};
 
     #[test]
-    fn a_place_gets_its_burst_then_its_rate_and_what_is_dropped_is_told_once() {
+    fn a_site_gets_its_burst_then_its_rate_and_drops_are_reported_once() {
         let mut flood = Flood::default();
-        let taken = |flood: &mut Flood<u8>, place, now_ms| {
-            flood.handle_line(place, now_ms) != Verdict::Dropped
+        let taken = |flood: &mut Flood<u8>, site, now_ms| {
+            flood.handle_line(site, now_ms) != Verdict::Dropped
         };
-        assert_eq!(
-            (0..1000).filter(|_| taken(&mut flood, 1, 0)).count(),
-            LOG_SITE_BURST as usize
-        );
+        let taken_of_1000 = |flood: &mut Flood<u8>, now_ms: u64| -> usize {
+            (0..1000)
+                .map(|_| usize::from(taken(flood, 1, now_ms)))
+                .sum()
+        };
+        assert_eq!(taken_of_1000(&mut flood, 0), LOG_SITE_BURST as usize);
         assert!(taken(&mut flood, 2, 0), "another place is not harmed");
         assert_eq!(flood.handle_line(1, 1000), Verdict::Taken { dropped: 500 });
-        let more = (0..1000).filter(|_| taken(&mut flood, 1, 1000)).count();
+        let more = taken_of_1000(&mut flood, 1000);
         assert_eq!(more, LOG_SITE_PER_SECOND as usize - 1);
         assert_eq!(flood.dropped(), 500 + 1000 - more as u64);
         assert_eq!(flood.handle_timeout(1500), []);
@@ -131,21 +135,21 @@ mod tests {
         let mut flood = Flood::default();
         let lines = (0..5000).flat_map(|now_ms| std::iter::repeat_n(now_ms, 100));
         let mut taken = 0;
-        let mut told = Vec::new();
+        let mut reports = Vec::new();
         for now_ms in lines {
             if let Verdict::Taken { dropped } = flood.handle_line(1, now_ms) {
                 taken += 1;
-                told.extend((dropped > 0).then_some(dropped));
+                reports.extend((dropped > 0).then_some(dropped));
             }
         }
-        assert!((4..=6).contains(&told.len()), "{told:?}");
-        told.extend(
+        assert!((4..=6).contains(&reports.len()), "{reports:?}");
+        reports.extend(
             flood
                 .handle_timeout(9000)
                 .iter()
                 .map(|(_, dropped)| dropped),
         );
-        assert_eq!(taken + told.iter().sum::<u64>(), 500_000, "{told:?}");
+        assert_eq!(taken + reports.iter().sum::<u64>(), 500_000, "{reports:?}");
     }
 
     #[test]

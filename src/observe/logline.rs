@@ -28,7 +28,7 @@ pub mod text;
 /// A longer message is cut, with a note. Twice this still fits a line, which leaves room for
 /// escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// The limit on fields, and on spans. No call has half as many.
+/// The limit on the fields of a record, and on its spans. No call site has half as many.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -44,7 +44,7 @@ pub struct Record {
     pub message: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fields: BTreeMap<String, String>,
-    /// The outermost first.
+    /// The spans in which the line was logged, the outermost first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spans: Vec<String>,
 }
@@ -67,38 +67,41 @@ impl Record {
         }
     }
 
-    /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is
-    /// cut, with a note.
+    /// Encodes the record as a line of at most [`LOG_LINE_BYTES_MAX`] bytes, without a newline.
+    /// Text that is too long is cut, with a note.
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
-        record.fit(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
+        record.truncate(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
         let line = serde_json::to_vec(&record).unwrap_or_default();
         if line.len() <= LOG_LINE_BYTES_MAX {
             return line;
         }
-        // An escaped byte can take six.
-        record.fit(LOG_MESSAGE_BYTES_MAX / 8, LOG_FIELD_BYTES_MAX / 16);
+
+        // JSON escaping can turn one byte into six, so try again with much lower limits.
+        record.truncate(LOG_MESSAGE_BYTES_MAX / 8, LOG_FIELD_BYTES_MAX / 16);
         record.fields = record.fields.into_iter().take(LOG_FIELDS_MAX / 2).collect();
         record.spans.truncate(LOG_FIELDS_MAX / 4);
         serde_json::to_vec(&record).unwrap_or_default()
     }
 
-    fn fit(&mut self, message_max: usize, field_max: usize) {
+    fn truncate(&mut self, message_max: usize, field_max: usize) {
         text::cut(&mut self.target, LOG_TARGET_BYTES_MAX);
         text::cut(&mut self.message, message_max);
+
         let fields = std::mem::take(&mut self.fields);
         for (mut name, mut value) in fields.into_iter().take(LOG_FIELDS_MAX) {
             text::cut(&mut name, LOG_TARGET_BYTES_MAX / 2);
             text::cut(&mut value, field_max);
             self.fields.insert(name, value);
         }
+
         self.spans.truncate(LOG_FIELDS_MAX);
-        self.spans
-            .iter_mut()
-            .for_each(|span| text::cut(span, field_max));
+        for span in &mut self.spans {
+            text::cut(span, field_max);
+        }
     }
 
-    /// `None` if the line is invalid or too long.
+    /// Parses a line. Returns `None` if it is invalid or too long.
     pub fn parse(line: &[u8]) -> Option<Self> {
         if line.len() > LOG_LINE_BYTES_MAX {
             return None;
@@ -112,17 +115,21 @@ pub fn head(line: &[u8]) -> Option<Head> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
     let (stamp, rest) = rest.split_at_checked(16)?;
     let stamp = Stamp::parse(std::str::from_utf8(stamp).ok()?)?;
-    let (node, rest) = number(rest.strip_prefix(b"\",\"node\":")?)?;
-    let (n, rest) = number(rest.strip_prefix(b",\"n\":")?)?;
+
+    let (node, rest) = parse_number(rest.strip_prefix(b"\",\"node\":")?)?;
+    let (n, rest) = parse_number(rest.strip_prefix(b",\"n\":")?)?;
+
     let rest = rest.strip_prefix(b",\"level\":\"")?;
     let level = Level::ALL
         .into_iter()
         .find(|level| rest.starts_with(level.name().as_bytes()))?;
+
     let rest = rest
         .get(level.name().len()..)?
         .strip_prefix(b"\",\"target\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     let target = std::str::from_utf8(rest.get(..end)?).ok()?;
+
     line.ends_with(b"}").then(|| Head {
         key: Key {
             stamp,
@@ -134,7 +141,7 @@ pub fn head(line: &[u8]) -> Option<Head> {
     })
 }
 
-fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn parse_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let digits = bytes
         .iter()
         .take(20)
@@ -147,10 +154,10 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
 /// One bit for the target and one for each parent path, so that a search by any of them can skip
 /// blocks.
 pub fn target_marks(target: &str) -> u128 {
-    let above = target
+    let parents = target
         .match_indices("::")
         .filter_map(|(at, _)| target.get(..at));
-    above
+    parents
         .chain([target])
         .map(|path| 1_u128 << (xxh3_64(path.as_bytes()) % 128))
         .fold(0, |marks, bit| marks | bit)

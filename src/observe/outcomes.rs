@@ -67,7 +67,7 @@ pub const WAITING: &str = "waiting";
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Measure {
-    /// How often something happened.
+    /// A counter of how often something happened.
     #[default]
     Count,
     /// A gauge of one machine. The cluster's value is the sum over all machines.
@@ -84,7 +84,7 @@ pub enum Measure {
 pub struct Series {
     /// What is counted, such as `reads` or `devices`.
     pub activity: String,
-    /// What `object` is, such as `bucket` or `sink`.
+    /// The kind of `object`, such as `bucket` or `sink`.
     pub kind: String,
     pub object: String,
     /// A token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
@@ -106,7 +106,7 @@ enum Meaning {
     Backlog,
     Present,
     Served,
-    /// Work for the cluster. Only a rise is reported.
+    /// The series measures work for the cluster. Only a rise is reported.
     Load,
     /// Neither a rise nor a fall is reported.
     Idle,
@@ -190,13 +190,13 @@ impl Series {
         (meaning, Some(phrase))
     }
 
-    /// What the series is about. The caller comes last.
+    /// The resources that the series is about. The caller comes last.
     pub fn resources(&self) -> Vec<Resource> {
         let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER)
             .then_some(Resource::APP);
         let object = ResourceKind::parse(&self.kind)
             .map(|kind| kind.named(&self.object))
-            .filter(|it| !it.name.is_empty() || *it == Resource::SITE);
+            .filter(|object| !object.name.is_empty() || *object == Resource::SITE);
         let caller = (!self.token.is_empty()).then(|| CallerName(&self.token).resource());
         [app, object, caller].into_iter().flatten().collect()
     }
@@ -211,12 +211,12 @@ impl Series {
         }
     }
 
-    /// Whether it counts requests that the app's code has sent to Ringfort.
+    /// Whether the series counts requests that the app's code has sent to Ringfort.
     pub fn is_nested(&self) -> bool {
         self.token.starts_with("app:")
     }
 
-    /// Whether it counts requests of devices or programs. A batch counts as its operations.
+    /// Whether the series counts requests of devices or programs. A batch counts as its operations.
     pub fn is_request(&self) -> bool {
         let is_batch = self.activity == "batches" && self.result == OK;
         !self.token.is_empty() && !self.is_nested() && !is_batch
@@ -240,7 +240,7 @@ impl Series {
     /// changes.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
-            // Anybody can send these.
+            // Anybody can send bad requests as a visitor, so they do not show a fault of the site.
             _ if self.token == VISITORS && (self.is_client_error() || self.result == BROKE_OFF) => {
                 false
             }

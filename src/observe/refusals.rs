@@ -12,17 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use super::alarm::Moment;
 
-/// Rows of one machine's table, about 64 KiB, and as many series in its metrics.
+/// The most groups in one machine's table, which then takes about 64 KiB. Its metrics have as many
+/// series.
 pub const GROUPS_MAX: usize = 256;
-/// After a longer pause a group starts anew.
+/// After a longer pause, the next refusal of a group begins a new streak.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// A group has stopped failing after three of its longest pauses, but not sooner than this.
 const OVER_MS_MIN: u64 = 15_000;
-/// This many refusals over this many milliseconds come from a program, not from a person who
-/// mistypes.
-const MANY: (u64, u64) = (20, 30_000);
-/// The same for a token that the cluster issued: one device that tries every half minute.
-const FEW: (u64, u64) = (5, 120_000);
+/// A streak with this many refusals over this many milliseconds comes from a program, not from a
+/// person who mistypes.
+const LONG_STREAK: (u64, u64) = (20, 30_000);
+/// The lower threshold for a token that the cluster has issued. One device that retries every half
+/// minute reaches it.
+const LONG_STREAK_WITH_TOKEN: (u64, u64) = (5, 120_000);
 
 /// What the cluster knows of a request's token.
 #[derive(
@@ -49,6 +51,7 @@ impl TokenState {
     }
 }
 
+/// The properties by which refusals are grouped.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     pub code: &'static str,
@@ -59,26 +62,26 @@ pub struct Group {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Row {
+pub struct GroupStats {
     pub count: u64,
-    /// In wall milliseconds.
+    /// The times of the first and the last refusal, in wall milliseconds.
     pub first_ms: u64,
     pub last_ms: u64,
-    pub last: Last,
+    pub last: LastRefusal,
     streak: Streak,
 }
 
 /// What is known of a group's last refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Last {
+pub struct LastRefusal {
     pub from: Option<IpAddr>,
     /// The method, and the path with its placeholders.
     pub route: Option<(&'static str, &'static str)>,
-    /// Quotes nothing of the request.
+    /// Why the request was refused. The text quotes nothing of the request.
     pub reason: Option<Cow<'static, str>>,
 }
 
-/// The latest refusals without a long pause, on the steady clock.
+/// The latest refusals without a long pause between them, timed on the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Streak {
     count: u64,
@@ -100,13 +103,14 @@ impl Streak {
     fn is_long(self, group: &Group) -> bool {
         let reaches =
             |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
-        reaches(MANY) || (group.token.is_some() && reaches(FEW))
+        reaches(LONG_STREAK) || (group.token.is_some() && reaches(LONG_STREAK_WITH_TOKEN))
     }
 
     fn is_over(self, group: &Group, now_ms: u64) -> bool {
-        // A burst has shown its pace. A slow device may need minutes for its next try.
-        let has_pace = self.is_long(group) || self.count >= MANY.0;
-        let allowed_ms = if has_pace {
+        // After many refusals the interval between retries is known. Until then, allow for a slow
+        // device that needs minutes for its next try.
+        let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK.0;
+        let allowed_ms = if is_interval_known {
             (3 * self.longest_pause_ms).clamp(OVER_MS_MIN, PAUSE_MS_MAX)
         } else {
             PAUSE_MS_MAX
@@ -115,7 +119,7 @@ impl Streak {
     }
 }
 
-impl Row {
+impl GroupStats {
     pub fn keeps_failing(&self, group: &Group, steady_ms: u64) -> bool {
         self.streak.is_long(group) && !self.streak.is_over(group, steady_ms)
     }
@@ -124,34 +128,36 @@ impl Row {
 /// The refusals of one machine since its start.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
-    pub rows: BTreeMap<Group, Row>,
-    /// Refusals of groups that were evicted.
+    pub rows: BTreeMap<Group, GroupStats>,
+    /// The number of refusals in groups that were evicted.
     pub dropped: u64,
 }
 
 impl Table {
-    pub fn count(&mut self, group: &Group, last: Last, now: Moment) {
+    pub fn count(&mut self, group: &Group, last: LastRefusal, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         if !self.rows.contains_key(group) {
             self.make_room(steady_ms);
-            let row = Row {
+            let row = GroupStats {
                 count: 0,
                 first_ms: wall_ms,
                 last_ms: wall_ms,
-                last: Last::default(),
+                last: LastRefusal::default(),
                 streak: Streak::new(steady_ms),
             };
             self.rows.insert(group.clone(), row);
         }
+
         let Some(row) = self.rows.get_mut(group) else {
             return;
         };
         row.count += 1;
         row.last_ms = wall_ms;
-        row.last = Last {
+        row.last = LastRefusal {
             from: last.from.map(|from| from.to_canonical()),
             ..last
         };
+
         let streak = &mut row.streak;
         if streak.is_over(group, steady_ms) {
             *streak = Streak::new(steady_ms);
@@ -159,30 +165,34 @@ impl Table {
         streak.longest_pause_ms = streak
             .longest_pause_ms
             .max(steady_ms.saturating_sub(streak.last_ms));
-        (streak.count, streak.last_ms) = (streak.count + 1, streak.last_ms.max(steady_ms));
+        streak.count += 1;
+        streak.last_ms = streak.last_ms.max(steady_ms);
     }
 
-    /// Drops a group that has stopped, or else the smallest. So a client that invents names pushes
-    /// out only its own rows.
+    /// Evicts a group that has stopped failing, or else the smallest, if the table is full. A
+    /// client that invents names therefore evicts only its own rows.
     fn make_room(&mut self, steady_ms: u64) {
         if self.rows.len() < GROUPS_MAX {
             return;
         }
-        let worth = |(group, row): &(&Group, &Row)| {
+
+        let retention_rank = |(group, row): &(&Group, &GroupStats)| {
             (
                 !row.streak.is_over(group, steady_ms),
                 row.count,
                 row.streak.last_ms,
             )
         };
-        let least = self
+        let evicted = self
             .rows
             .iter()
-            .min_by_key(worth)
+            .min_by_key(retention_rank)
             .map(|(group, _)| group.clone());
-        self.dropped += least
-            .and_then(|group| self.rows.remove(&group))
-            .map_or(0, |row| row.count);
+        if let Some(group) = evicted
+            && let Some(row) = self.rows.remove(&group)
+        {
+            self.dropped += row.count;
+        }
     }
 }
 
@@ -213,7 +223,7 @@ mod tests {
         let mut table = Table::default();
         seconds
             .into_iter()
-            .for_each(|second| table.count(group, super::Last::default(), at(second)));
+            .for_each(|second| table.count(group, super::LastRefusal::default(), at(second)));
         table.rows[group].keeps_failing(group, now * 1000)
     }
 
@@ -242,11 +252,11 @@ mod tests {
         let mut table = Table::default();
         let real = group(Some("meters"), "reedings");
         for second in 0..100 {
-            table.count(&real, super::Last::default(), at(second));
+            table.count(&real, super::LastRefusal::default(), at(second));
             (0..100).for_each(|number| {
                 table.count(
                     &group(Some("fuzzer"), &format!("b{second}-{number}")),
-                    super::Last::default(),
+                    super::LastRefusal::default(),
                     at(second),
                 )
             });

@@ -12,9 +12,9 @@ use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
 /// A worker that ran this long counts as healthy. Only a start with a very long replay takes
 /// longer.
-const WELL_AFTER: Duration = Duration::from_secs(30);
-/// The limit on the handover, an environment variable with some numbers and one reason.
-const RESCUE_WORD_BYTES_MAX: usize = 16 * 1024;
+const HEALTHY_AFTER: Duration = Duration::from_secs(30);
+/// The limit on the encoded [`RescueHandover`], which holds some numbers and one reason.
+const RESCUE_HANDOVER_BYTES_MAX: usize = 16 * 1024;
 const RESCUE_REASON_BYTES_MAX: usize = 2048;
 
 /// The first restart is quick; each further one in a row waits longer, up to five seconds.
@@ -27,8 +27,8 @@ const BACKOFF: [Duration; 5] = [
 ];
 
 /// The pause before a restart after this many exits in a row.
-pub fn pause(ends_before: u32) -> Duration {
-    let at = usize::try_from(ends_before).unwrap_or(usize::MAX);
+pub fn pause(earlier_exits: u32) -> Duration {
+    let at = usize::try_from(earlier_exits).unwrap_or(usize::MAX);
     BACKOFF
         .get(at)
         .or(BACKOFF.last())
@@ -37,7 +37,7 @@ pub fn pause(ends_before: u32) -> Duration {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum RestartDecision {
     /// Start another worker after this pause.
     Again(Duration),
     /// Start the rescue console, because another worker would fail the same way.
@@ -46,54 +46,58 @@ pub enum Next {
 
 /// Counts the early exits of one supervisor's workers.
 #[derive(Debug, Clone, Default)]
-pub struct Lives {
-    ends: u32,
+pub struct EarlyExits {
+    count: u32,
     since_ms: u64,
 }
 
-impl Lives {
+impl EarlyExits {
     /// Records the exit of a worker. `now_ms` is wall time, for display.
-    pub fn ended(&mut self, lived: Duration, now_ms: u64) -> Next {
-        if lived >= WELL_AFTER {
-            self.ends = 0;
-            return Next::Again(pause(0));
+    pub fn record_exit(&mut self, uptime: Duration, now_ms: u64) -> RestartDecision {
+        if uptime >= HEALTHY_AFTER {
+            self.count = 0;
+            return RestartDecision::Again(pause(0));
         }
-        if self.ends == 0 {
+
+        if self.count == 0 {
             self.since_ms = now_ms;
         }
-        let before = self.ends;
-        self.ends = self.ends.saturating_add(1);
-        if self.ends >= RESCUE_AFTER_ENDS {
-            Next::Rescue
+        let earlier_exits = self.count;
+        self.count = self.count.saturating_add(1);
+
+        if self.count >= RESCUE_AFTER_ENDS {
+            RestartDecision::Rescue
         } else {
-            Next::Again(pause(before))
+            RestartDecision::Again(pause(earlier_exits))
         }
     }
 
-    /// Consecutive early exits.
+    /// The number of consecutive early exits.
     pub fn ends(&self) -> u32 {
-        self.ends
+        self.count
     }
 
-    /// The wall time of the first of them.
+    /// The wall time of the first of the consecutive early exits.
     pub fn since_ms(&self) -> u64 {
         self.since_ms
     }
 }
 
+/// How the last worker ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastEnd {
-    /// Its crash report, if one could be stored.
+pub struct LastExit {
+    /// The id of its crash report, if one could be stored.
     pub id: Option<String>,
     pub kind: Kind,
     pub reason: String,
     #[serde(default)]
     pub exit_status: Option<i32>,
-    /// Wall time.
+    /// When the worker ended, in wall milliseconds.
     pub at_ms: u64,
 }
 
-/// What the supervisor passes to the rescue console. It does not use the disk, which may be full.
+/// What the supervisor passes to the rescue console. It travels in an environment variable, because
+/// the disk may be full.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RescueHandover {
     pub ends: u32,
@@ -101,11 +105,11 @@ pub struct RescueHandover {
     pub since_ms: u64,
     /// When a worker is tried again.
     pub next_ms: u64,
-    pub last: Option<LastEnd>,
+    pub last: Option<LastExit>,
 }
 
 impl RescueHandover {
-    /// The value of the environment variable.
+    /// Encodes the handover as the value of the environment variable.
     pub fn encode(&self) -> String {
         let mut handover = self.clone();
         if let Some(last) = &mut handover.last {
@@ -114,12 +118,12 @@ impl RescueHandover {
         serde_json::to_string(&handover).unwrap_or_default()
     }
 
-    /// `None` if the value is invalid or too long.
-    pub fn parse(word: &str) -> Option<Self> {
-        if word.len() > RESCUE_WORD_BYTES_MAX {
+    /// Parses the result of [`Self::encode`]. Returns `None` if it is invalid or too long.
+    pub fn parse(value: &str) -> Option<Self> {
+        if value.len() > RESCUE_HANDOVER_BYTES_MAX {
             return None;
         }
-        serde_json::from_str(word).ok()
+        serde_json::from_str(value).ok()
     }
 }
 
@@ -130,9 +134,9 @@ pub enum Cause {
     OutOfMemory,
     /// Reading or writing the disk failed.
     Store,
-    /// It could not start, and logged the reason.
+    /// The node could not start, and has logged the reason.
     NotYet,
-    /// It exited with another status.
+    /// The node exited with another status.
     Exit,
     Panic,
     Signal,
@@ -140,43 +144,50 @@ pub enum Cause {
     Unknown,
 }
 
+/// One step of the advice that the rescue console gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Step {
+pub struct RescueStep {
     pub words: &'static str,
-    /// A command that does it or shows more, or empty.
+    /// A command that performs the step or shows details. It may be empty.
     pub command: &'static str,
 }
 
-const fn step(words: &'static str, command: &'static str) -> Step {
-    Step { words, command }
+const fn step(text: &'static str, command: &'static str) -> RescueStep {
+    RescueStep {
+        words: text,
+        command,
+    }
 }
 
-const SEND: Step = step(
+const SEND_REPORT: RescueStep = step(
     "Send the report to the vendor: it names the place in the program.",
     "ringfort crashes export ID > crash.json",
 );
-const RELEASE: Step = step(
+const ROLL_BACK: RescueStep = step(
     "If it began with an update that is not finished, go back to the previous release; stored data stays.",
     "ringfort rescue --back",
 );
-const LOOK: Step = step(
+const RUN_DOCTOR: RescueStep = step(
     "Have everything stored read and checked; nothing is changed by it.",
     "ringfort doctor",
 );
-const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --again");
+const START_AGAIN: RescueStep = step("Then start it again at once.", "ringfort rescue --again");
 
 impl Cause {
-    /// `lacks_room` means that the disk has less free space than the reserve.
-    pub fn judge(last: Option<&LastEnd>, lacks_room: bool) -> Self {
+    /// Derives the cause from the last exit. `lacks_room` means that the disk has less free space
+    /// than the reserve.
+    pub fn classify(last: Option<&LastExit>, lacks_room: bool) -> Self {
         if lacks_room {
             return Self::DiskFull;
         }
-        let Some(LastEnd {
+
+        let Some(LastExit {
             kind, exit_status, ..
         }) = last
         else {
             return Self::Unknown;
         };
+
         let exit = exit_status.and_then(Exit::from_code);
         match kind {
             Kind::Oom => Self::OutOfMemory,
@@ -190,7 +201,7 @@ impl Cause {
         }
     }
 
-    pub fn means(self) -> &'static str {
+    pub fn explanation(self) -> &'static str {
         match self {
             Self::DiskFull => "The disk is full, and a node that cannot write cannot start.",
             Self::OutOfMemory => "The kernel ends it because memory runs out.",
@@ -208,16 +219,16 @@ impl Cause {
         }
     }
 
-    /// The advice, in order.
-    pub fn steps(self) -> &'static [Step] {
-        const DISK_FULL: &[Step] = &[
+    /// The steps that the operator should take, in order.
+    pub fn steps(self) -> &'static [RescueStep] {
+        const DISK_FULL: &[RescueStep] = &[
             step(
                 "Make room on the disk of the data directory; remove nothing under it by hand.",
                 "df -h",
             ),
-            AGAIN,
+            START_AGAIN,
         ];
-        const OUT_OF_MEMORY: &[Step] = &[
+        const OUT_OF_MEMORY: &[RescueStep] = &[
             step(
                 "Give it more memory, or take away what else runs in its control group.",
                 "systemctl show ringfort -p MemoryMax",
@@ -226,14 +237,14 @@ impl Cause {
                 "See what it did before: the report has its memory and its last lines.",
                 "ringfort crashes show ID",
             ),
-            AGAIN,
+            START_AGAIN,
         ];
-        const STORE: &[Step] = &[
+        const STORE: &[RescueStep] = &[
             step(
                 "Look at the disk: the kernel says what it met.",
                 "dmesg --level=err,warn",
             ),
-            LOOK,
+            RUN_DOCTOR,
             step(
                 "In a cluster: replace the disk and let the machine come back empty; the others give it all back.",
                 "ringfort replace NAME",
@@ -242,9 +253,9 @@ impl Cause {
                 "Alone, and only where the data is lost for sure: go on without what cannot be read.",
                 "ringfort doctor --accept-loss",
             ),
-            AGAIN,
+            START_AGAIN,
         ];
-        const NOT_YET: &[Step] = &[
+        const NOT_YET: &[RescueStep] = &[
             step(
                 "Read the last lines of the log: they say what is missing.",
                 "ringfort rescue",
@@ -253,9 +264,9 @@ impl Cause {
                 "Check the configuration; put the one of before back where it was changed.",
                 "ringfort config check",
             ),
-            AGAIN,
+            START_AGAIN,
         ];
-        const EXIT: &[Step] = &[
+        const EXIT: &[RescueStep] = &[
             step(
                 "Read the last lines of the log and the report.",
                 "ringfort crashes show ID",
@@ -264,19 +275,20 @@ impl Cause {
                 "Check the configuration; put the one of before back where it was changed.",
                 "ringfort config check",
             ),
-            RELEASE,
-            AGAIN,
+            ROLL_BACK,
+            START_AGAIN,
         ];
-        const BUG: &[Step] = &[SEND, RELEASE, LOOK, AGAIN];
-        const STUCK: &[Step] = &[
+        const BUG: &[RescueStep] = &[SEND_REPORT, ROLL_BACK, RUN_DOCTOR, START_AGAIN];
+        const STUCK: &[RescueStep] = &[
             step(
                 "Look at the disk and at what else uses it: a disk that hangs makes everything wait.",
                 "dmesg --level=err,warn",
             ),
-            SEND,
-            RELEASE,
-            AGAIN,
+            SEND_REPORT,
+            ROLL_BACK,
+            START_AGAIN,
         ];
+
         match self {
             Self::DiskFull => DISK_FULL,
             Self::OutOfMemory => OUT_OF_MEMORY,
@@ -294,24 +306,29 @@ mod tests {
     use std::time::Duration;
 
     use super::{
-        Cause, LastEnd, Lives, Next, RESCUE_WORD_BYTES_MAX, RescueHandover, WELL_AFTER, pause,
+        Cause, EarlyExits, HEALTHY_AFTER, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
+        RestartDecision, pause,
     };
     use crate::crash::Kind;
     use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
     const SHORT: Duration = Duration::from_millis(29_999);
 
-    fn ends(lives: &mut Lives, lived: &[Duration]) -> Vec<Next> {
-        lived.iter().map(|lived| lives.ended(*lived, 7)).collect()
+    fn ends(exits: &mut EarlyExits, uptime: &[Duration]) -> Vec<RestartDecision> {
+        uptime
+            .iter()
+            .map(|uptime| exits.record_exit(*uptime, 7))
+            .collect()
     }
 
     #[test]
     fn five_ends_in_a_row_each_soon_after_its_start_lead_to_the_rescue_console() {
-        let mut lives = Lives::default();
-        let pauses = [200, 1000, 2000, 4000].map(|ms| Next::Again(Duration::from_millis(ms)));
-        assert_eq!(ends(&mut lives, &[SHORT; 4]), pauses);
-        assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
-        assert_eq!((lives.ends(), lives.since_ms()), (RESCUE_AFTER_ENDS, 7));
+        let mut exits = EarlyExits::default();
+        let pauses =
+            [200, 1000, 2000, 4000].map(|ms| RestartDecision::Again(Duration::from_millis(ms)));
+        assert_eq!(ends(&mut exits, &[SHORT; 4]), pauses);
+        assert_eq!(ends(&mut exits, &[SHORT]), [RestartDecision::Rescue]);
+        assert_eq!((exits.ends(), exits.since_ms()), (RESCUE_AFTER_ENDS, 7));
         let until_then: Duration = (0..RESCUE_AFTER_ENDS).map(pause).sum();
         assert!(
             until_then < Duration::from_secs(60) && pause(1000) == Duration::from_secs(5),
@@ -320,37 +337,40 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_was_well_begins_the_count_anew_and_is_none_of_the_five() {
-        let mut lives = Lives::default();
-        ends(&mut lives, &[SHORT; 4]);
-        assert_eq!(ends(&mut lives, &[WELL_AFTER]), [Next::Again(pause(0))]);
-        assert_eq!(lives.ends(), 0);
-        assert!(
-            ends(&mut lives, &[SHORT; 4])
-                .iter()
-                .all(|next| *next != Next::Rescue)
+    fn a_healthy_run_resets_the_count_of_early_exits() {
+        let mut exits = EarlyExits::default();
+        ends(&mut exits, &[SHORT; 4]);
+        assert_eq!(
+            ends(&mut exits, &[HEALTHY_AFTER]),
+            [RestartDecision::Again(pause(0))]
         );
-        assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
+        assert_eq!(exits.ends(), 0);
+        assert!(
+            ends(&mut exits, &[SHORT; 4])
+                .iter()
+                .all(|next| *next != RestartDecision::Rescue)
+        );
+        assert_eq!(ends(&mut exits, &[SHORT]), [RestartDecision::Rescue]);
     }
 
     #[test]
     fn a_try_from_the_rescue_console_that_ends_early_leads_back_at_once_and_a_long_one_out_of_it() {
-        let mut lives = Lives::default();
-        ends(&mut lives, &[SHORT; 5]);
+        let mut exits = EarlyExits::default();
+        ends(&mut exits, &[SHORT; 5]);
         assert_eq!(
-            ends(&mut lives, &[SHORT, Duration::ZERO]),
-            [Next::Rescue; 2]
+            ends(&mut exits, &[SHORT, Duration::ZERO]),
+            [RestartDecision::Rescue; 2]
         );
-        assert_eq!((lives.ends(), lives.since_ms()), (7, 7));
+        assert_eq!((exits.ends(), exits.since_ms()), (7, 7));
         assert_eq!(
-            ends(&mut lives, &[WELL_AFTER, SHORT]),
-            [Next::Again(pause(0)); 2]
+            ends(&mut exits, &[HEALTHY_AFTER, SHORT]),
+            [RestartDecision::Again(pause(0)); 2]
         );
     }
 
     #[test]
-    fn what_is_told_fits_into_a_word_and_is_read_as_it_was() {
-        let last = LastEnd {
+    fn a_handover_fits_its_limit_and_round_trips() {
+        let last = LastExit {
             exit_status: None,
             id: None,
             kind: Kind::Exit,
@@ -363,9 +383,9 @@ mod tests {
             next_ms: 2,
             last: Some(last),
         };
-        let word = handover.encode();
-        assert!(word.len() <= RESCUE_WORD_BYTES_MAX, "{}", word.len());
-        let read = RescueHandover::parse(&word).unwrap();
+        let value = handover.encode();
+        assert!(value.len() <= RESCUE_HANDOVER_BYTES_MAX, "{}", value.len());
+        let read = RescueHandover::parse(&value).unwrap();
         assert_eq!((read.ends, read.since_ms, read.next_ms), (5, 1, 2));
         assert!(
             handover
@@ -376,7 +396,7 @@ mod tests {
         );
         assert_eq!(RescueHandover::parse(""), None);
         assert_eq!(
-            RescueHandover::parse(&" ".repeat(RESCUE_WORD_BYTES_MAX + 1)),
+            RescueHandover::parse(&" ".repeat(RESCUE_HANDOVER_BYTES_MAX + 1)),
             None
         );
     }
@@ -384,14 +404,14 @@ mod tests {
     #[test]
     fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
         let of = |kind, exit_status, lacks_room| {
-            let last = LastEnd {
+            let last = LastExit {
                 exit_status,
                 id: None,
                 kind,
                 reason: String::new(),
                 at_ms: 0,
             };
-            Cause::judge(Some(&last), lacks_room)
+            Cause::classify(Some(&last), lacks_room)
         };
         let cases = [
             (of(Kind::Exit, Some(74), false), Cause::Store),
@@ -401,10 +421,10 @@ mod tests {
             (of(Kind::Oom, None, false), Cause::OutOfMemory),
             (of(Kind::Panic, None, false), Cause::Panic),
             (of(Kind::Watchdog, None, false), Cause::Stuck),
-            (Cause::judge(None, false), Cause::Unknown),
+            (Cause::classify(None, false), Cause::Unknown),
         ];
-        for (judged, cause) in cases {
-            assert_eq!(judged, cause);
+        for (classified, cause) in cases {
+            assert_eq!(classified, cause);
             assert_eq!(
                 cause.steps().last().unwrap().command,
                 "ringfort rescue --again"

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ringfort_base::time;
 
-/// Failures of a task within [`RESTARTS_WITHIN`] before the process restarts. The pauses add up to
-/// 1.5 s, enough for a transient fault.
+/// How often a task may fail within [`RESTARTS_WITHIN`] before the process restarts. The pauses add
+/// up to 1.5 s, which is enough for a transient fault.
 const RESTARTS_MAX: usize = 5;
 const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 
@@ -29,22 +29,25 @@ pub struct Restarts {
 }
 
 impl Restarts {
+    /// Records a failure, and decides whether the task is restarted.
     pub fn failed(&mut self, now_ms: u64) -> Verdict {
-        let old_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
+        let window_start_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
         while self
             .failed_ms
             .front()
-            .is_some_and(|failed| *failed < old_ms)
+            .is_some_and(|failed| *failed < window_start_ms)
         {
             self.failed_ms.pop_front();
         }
         self.failed_ms.push_back(now_ms);
-        let failed = self.failed_ms.len();
-        if failed > RESTARTS_MAX {
+
+        let failures = self.failed_ms.len();
+        if failures > RESTARTS_MAX {
             return Verdict::GiveUp;
         }
-        // None, then 100, 200, 400, 800 ms.
-        let doublings = u32::try_from(failed).unwrap_or(u32::MAX).checked_sub(2);
+
+        // The first restart has no pause, and the next ones wait 100, 200, 400 and 800 ms.
+        let doublings = u32::try_from(failures).unwrap_or(u32::MAX).checked_sub(2);
         Verdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
             Duration::from_millis(100 << doublings.min(4))
         }))
@@ -59,7 +62,7 @@ mod tests {
     use ringfort_base::time;
 
     #[test]
-    fn one_failure_is_mended_at_once_and_many_in_a_while_by_whoever_is_above() {
+    fn the_first_restart_is_immediate_and_frequent_failures_give_up() {
         let mut restarts = Restarts::default();
         let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64)
             .map(|at| restarts.failed(at))

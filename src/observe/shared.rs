@@ -17,7 +17,7 @@ mod tests;
 
 pub use pieces::PIECES;
 
-/// `layout_commit` and `pause`.
+/// The number of settings that are fields of the state itself: `layout_commit` and `pause`.
 const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 /// How a piece of state is kept consistent.
@@ -27,17 +27,17 @@ const ALWAYS_STORED_SETTINGS: u64 = 2;
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SharedKind")]
 pub enum Kind {
-    /// Ordered by the control group, and the same everywhere.
+    /// The control group orders the changes, so the state is the same on every node.
     Consensus,
-    /// Agreed by a quorum of each key's owners.
+    /// A quorum of each key's owners agrees on the state.
     Quorum,
-    /// Gossiped, so briefly stale.
+    /// The state is spread by gossip, so it may be briefly stale.
     Gossip,
     Local,
 }
 
 impl Kind {
-    /// The most expensive first.
+    /// All kinds, the most expensive first.
     pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
 
     pub fn name(self) -> &'static str {
@@ -79,6 +79,7 @@ impl Kind {
     }
 }
 
+/// Identifies a [`Piece`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Id {
     Identity,
@@ -109,7 +110,7 @@ pub enum Id {
     /// This node's promises about the layout.
     Marks,
     /// The journal positions that other nodes reported.
-    Reaches,
+    JournalPositions,
     /// The digests of partitions for anti-entropy.
     Surveys,
     /// The authority and this node's certificates.
@@ -118,10 +119,10 @@ pub enum Id {
     Events,
     History,
     /// One-time sign-in links, and the delays after wrong passwords.
-    Door,
+    SignIn,
 }
 
-/// A row of the table.
+/// Describes one piece of shared state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     pub id: Id,
@@ -130,23 +131,24 @@ pub struct Piece {
     pub what: &'static str,
     /// Why no cheaper kind would do.
     pub why: &'static str,
+    /// What stops working without the piece.
     pub stops: &'static str,
     /// What keeps working without it.
     pub goes_on: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Held {
+pub struct PieceSize {
     pub entries: u64,
-    /// Bytes of its stored form, on every node.
+    /// The bytes that the stored form takes on every node.
     pub bytes: u64,
 }
 
 /// The size of each piece of the control state.
-pub fn held(state: &State) -> Vec<(Id, Held)> {
+pub fn piece_sizes(state: &State) -> Vec<(Id, PieceSize)> {
     // Naming every field makes a new one a compile error until it is counted here.
     let State {
-        birth,
+        birth: identity,
         buckets,
         next_bucket,
         tokens,
@@ -173,6 +175,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         pause: _,
         update: _,
     } = state;
+
     let session_audit = &sections.session_audit;
     let audit_entries = [audit, access_audit, session_audit]
         .iter()
@@ -186,8 +189,8 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
     let counted = [
         (
             Id::Identity,
-            usize::from(birth.is_some()),
-            bytes(&(birth, generation)),
+            usize::from(identity.is_some()),
+            bytes(&(identity, generation)),
         ),
         (Id::Buckets, buckets.len(), bytes(&(buckets, next_bucket))),
         (
@@ -219,7 +222,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
             tasks.all.len(),
             bytes_if_used(tasks) + bytes_if_used(&tasks.lives),
         ),
-        // These are stored only in sections.
+        // These pieces are stored only in sections, whose bytes are added below.
         (Id::App, sections.app.versions.len(), 0),
         (Id::Documents, sections.documents.all.len(), 0),
         (Id::Sources, sections.sources.len(), 0),
@@ -227,11 +230,12 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Fleets, sections.fleets.len(), 0),
         (Id::Site, usize::from(state.site_link().is_some()), 0),
     ];
+
     let in_sections = section_bytes(sections);
     let mut pieces = Vec::from(counted.map(|(id, entries, bytes)| {
         (
             id,
-            Held {
+            PieceSize {
                 entries: entries as u64,
                 bytes: bytes + in_sections.get(&id).unwrap_or(&0),
             },
@@ -239,11 +243,11 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
     }));
 
     // The settings take the remainder, which includes the tags and lengths of the sections.
-    let remainder = bytes(state).saturating_sub(pieces.iter().map(|(_, held)| held.bytes).sum());
+    let remainder = bytes(state).saturating_sub(pieces.iter().map(|(_, size)| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
     pieces.push((
         Id::Settings,
-        Held {
+        PieceSize {
             entries,
             bytes: remainder,
         },
@@ -316,7 +320,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
     ])
 }
 
-/// A part that has its default value is not stored.
+/// The stored size of `part`. It is 0 for the default value, which is not stored.
 fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
     if *part == T::default() {
         0

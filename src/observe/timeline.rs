@@ -16,15 +16,16 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::{migrate, resource};
 
 pub mod changes;
+mod rules;
 #[cfg(test)]
 mod tests;
 
 /// Reports of the same change within this time become one entry. The last node sees a change a few
 /// seconds after the first.
-const TIMELINE_TOGETHER_MS: u64 = 10_000;
+const TIMELINE_MERGE_MS: u64 = 10_000;
 /// A condition that ended longer than this before an event is not its cause. The margin is needed
 /// because an alarm is raised a few seconds after its cause.
-const TIMELINE_OVER_MS: u64 = 5_000;
+const TIMELINE_END_MARGIN_MS: u64 = 5_000;
 /// How long after its alarms a machine's failure may be recorded. Separate tasks do the two, and on
 /// a busy node they drift apart.
 const TIMELINE_LAG_MS: u64 = 2_000;
@@ -32,7 +33,7 @@ const TIMELINE_LAG_MS: u64 = 2_000;
 /// The log target of entries.
 pub const TARGET: &str = "timeline";
 
-/// `NODE.RUN.NUMBER`, of the reporting node.
+/// The id of an entry, in the form `NODE.RUN.NUMBER`. `NODE` is the reporting node.
 pub type EntryId = String;
 
 /// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target
@@ -60,10 +61,10 @@ pub struct Entry {
 /// A merged entry with its links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Linked {
-    /// The first report.
+    /// The first report of the change.
     pub entry: Entry,
     /// All reporting nodes, in order.
-    pub told_by: Vec<NodeId>,
+    pub reporters: Vec<NodeId>,
     pub cause: Option<EntryId>,
     /// For a cleared alarm, the entry that raised it.
     pub ends: Option<EntryId>,
@@ -112,7 +113,7 @@ impl Entry {
         }
     }
 
-    /// `None` if the record is not an entry. Escapes unsafe characters.
+    /// Reads an entry, and escapes unsafe characters. Returns `None` for any other record.
     pub fn of_record(record: Record) -> Option<Self> {
         let Record {
             stamp,
@@ -232,13 +233,14 @@ fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
             entry.code.clone(),
             entry.epoch,
         );
-        let known = latest_by_key
-            .get(&key)
-            .filter(|at| is_duplicate(&linked, **at, &entry))
-            .and_then(|at| linked.get_mut(*at));
+        let known = match latest_by_key.get(&key) {
+            Some(&at) if is_duplicate(&linked, at, &entry) => linked.get_mut(at),
+            Some(_) | None => None,
+        };
+
         match known {
             Some(known) => {
-                known.told_by.push(entry.reporter);
+                known.reporters.push(entry.reporter);
                 if known.entry.is_presumed_crash() {
                     known.entry.text = entry.text;
                     known.entry.facts = entry.facts;
@@ -247,7 +249,7 @@ fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
             None => {
                 latest_by_key.insert(key, linked.len());
                 linked.push(Linked {
-                    told_by: vec![entry.reporter],
+                    reporters: vec![entry.reporter],
                     entry,
                     cause: None,
                     ends: None,
@@ -264,24 +266,24 @@ fn is_duplicate(linked: &[Linked], at: usize, entry: &Entry) -> bool {
         return false;
     };
     let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
-    let near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_TOGETHER_MS;
+    let is_near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_MERGE_MS;
 
     // A node reports a presumed crash at its next start. If it has also started in between, the
     // known entry describes an earlier crash.
     let is_restart = |link: &Linked| {
-        let is_restart = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
-        is_restart && link.entry.node == entry.node && apart_ms(link) > TIMELINE_OVER_MS
+        let is_start = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
+        is_start && link.entry.node == entry.node && apart_ms(link) > TIMELINE_END_MARGIN_MS
     };
     let is_latest_crash =
         || apart_ms(known) <= TIMELINE_CAUSE_MS && !linked.iter().skip(at + 1).any(is_restart);
 
-    (near || entry.is_presumed_crash() && is_latest_crash())
-        && !known.told_by.contains(&entry.reporter)
+    (is_near || entry.is_presumed_crash() && is_latest_crash())
+        && !known.reporters.contains(&entry.reporter)
         && known.entry.is_same_change(entry)
 }
 
 /// Selects the entries that may be the cause of another.
-struct Rule {
+struct CauseRule {
     kind: Kind,
     code: Option<Code>,
     /// The cause must concern the same node.
@@ -295,7 +297,7 @@ struct Rule {
     lag_ms: Option<u64>,
 }
 
-impl Rule {
+impl CauseRule {
     fn of(kind: Kind) -> Self {
         Self {
             kind,
@@ -375,11 +377,13 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
     let effect = linked.get(effect_at).map(|link| &link.entry);
     let effect_ms = effect.map_or(0, Entry::at_ms);
     let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
+
     // An effect that is seen just after its cause ended may have begun earlier.
-    let long_ago = |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_OVER_MS;
+    let is_beyond_margin =
+        |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_END_MARGIN_MS;
     let mut ends = between
         .iter()
-        .take_while(|link| long_ago(link))
+        .take_while(|link| is_beyond_margin(link))
         .map(|link| &link.entry);
 
     match cause.kind() {
@@ -420,7 +424,7 @@ fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
 /// matches.
 fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     let effect = &linked.get(at)?.entry;
-    let mut found = rules(effect)
+    let mut found = rules::for_effect(effect)
         .into_iter()
         .filter_map(|rule| rule.find(linked, at, effect));
 
@@ -435,7 +439,8 @@ fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     cause.map(|link| link.entry.id.clone())
 }
 
-impl Rule {
+impl CauseRule {
+    /// Finds the entry that this rule selects as the cause of `effect`, which is `linked[at]`.
     fn find<'l>(&self, linked: &'l [Linked], at: usize, effect: &Entry) -> Option<&'l Linked> {
         let is_node_event =
             |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
@@ -449,17 +454,17 @@ impl Rule {
         }
 
         // Search backwards from the effect first.
-        let near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
-        let gone = |link: &&Linked| {
+        let is_near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
+        let is_failure = |link: &&Linked| {
             is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect)
         };
-        let lost = |link: &&Linked| self.may_follow_shortly && gone(link);
+        let is_boundary = |link: &&Linked| self.may_follow_shortly && is_failure(link);
         let earlier = linked
             .get(..at)?
             .iter()
             .enumerate()
             .rev()
-            .take_while(|(_, link)| near(link) && !lost(link));
+            .take_while(|(_, link)| is_near(link) && !is_boundary(link));
         let matches = |(cause_at, link): &(usize, &Linked)| {
             self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_at, at)
         };
@@ -472,13 +477,15 @@ impl Rule {
         let mut up_ms = None;
         let mut is_too_late = |link: &&Linked| {
             if !self.may_follow_until_up {
-                return apart_ms(link) > TIMELINE_TOGETHER_MS;
+                return apart_ms(link) > TIMELINE_MERGE_MS;
             }
             // Peers see that the node is up before it reports how it crashed.
             if up_ms.is_none() && is_node_event(link, Kind::MemberUp) {
                 up_ms = Some(link.entry.at_ms());
             }
-            up_ms.is_some_and(|up_ms| link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_OVER_MS)
+            up_ms.is_some_and(|up_ms| {
+                link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_END_MARGIN_MS
+            })
         };
         let following = linked
             .get(at + 1..)?
@@ -487,289 +494,5 @@ impl Rule {
         following
             .into_iter()
             .find(|link| self.matches(effect, &link.entry))
-    }
-}
-
-/// The possible causes of `effect`, in the order in which they are tried.
-fn rules(effect: &Entry) -> Vec<Rule> {
-    let Some(kind) = effect.kind() else {
-        return Vec::new();
-    };
-    match kind {
-        Kind::AlarmRaised => effect.code().map_or_else(Vec::new, rules_for_raised),
-        Kind::AlarmCleared => effect.code().map_or_else(Vec::new, rules_for_cleared),
-        Kind::MemberDown => vec![
-            Rule::crash(),
-            Rule::on_same_node(Kind::MemberStopping),
-            Rule::on_same_node(Kind::NodeStopped),
-            Rule::later(Kind::MemberMoved),
-        ],
-        Kind::MemberMoved => vec![Rule::arrival(Kind::NodeStarted)],
-        Kind::MemberGone | Kind::MemberStopping => {
-            vec![
-                Rule::on_same_node(Kind::NodeStopped),
-                Rule::on_same_node(Kind::MemberStopping),
-            ]
-        }
-        Kind::MemberUp => vec![
-            Rule::arrival(Kind::NodeStarted),
-            Rule::arrival(Kind::MemberJoined),
-        ],
-        Kind::NodeStarted => vec![
-            Rule::on_same_node(Kind::Crash),
-            Rule::on_same_node(Kind::NodeStopped),
-        ],
-        Kind::MemberJoined
-        | Kind::MemberLeaving
-        | Kind::MemberDrained
-        | Kind::MemberUndrained
-        | Kind::PlanCleared
-        | Kind::HandoffPaused
-        | Kind::HandoffResumed => vec![Rule::of(Kind::Ordered)],
-        Kind::MemberRemoved => vec![
-            Rule::of(Kind::Ordered),
-            Rule::on_same_node(Kind::MemberLeaving),
-        ],
-        Kind::PlanStaged | Kind::LayoutCommitted => vec![
-            Rule::of(Kind::Ordered),
-            Rule::of(Kind::MemberRemoved),
-            Rule::of(Kind::MemberLeaving),
-            Rule::of(Kind::MemberJoined),
-        ],
-        Kind::LayoutPhase | Kind::LayoutAtRest => vec![Rule::of(Kind::LayoutCommitted)],
-        Kind::Repaired => vec![
-            Rule::raised(Code::LinkBroken, false),
-            Rule::of(Kind::RecoveryEnded),
-            Rule::of(Kind::MemberUp),
-            Rule::of(Kind::NodeStarted),
-        ],
-        Kind::RecoveryBegun => vec![Rule::on_same_node(Kind::NodeStarted)],
-        Kind::RecoveryEnded => vec![Rule::on_same_node(Kind::RecoveryBegun)],
-        Kind::Crash => vec![
-            Rule::raised(Code::DiskFull, true),
-            Rule::raised(Code::SlowDisk, true),
-        ],
-        Kind::LeaderChanged => vec![
-            Rule::of(Kind::Crash),
-            Rule::of(Kind::MemberDown),
-            Rule::of(Kind::NodeStopped),
-            Rule::of(Kind::MemberStopping),
-            Rule::of(Kind::MemberSuspect),
-        ],
-        Kind::NodeStopped
-        | Kind::Failure
-        | Kind::MemberSuspect
-        | Kind::Ordered
-        | Kind::DataChanged
-        | Kind::ConfigReloaded => Vec::new(),
-    }
-}
-
-/// The possible causes of a raised alarm: first events, then the alarms of [`Code::follows_from`].
-fn rules_for_raised(code: Code) -> Vec<Rule> {
-    let mut rules = match code {
-        Code::CrashLoop => vec![Rule::on_same_node(Kind::Crash)],
-        Code::MemberDown | Code::MemberVanished => vec![
-            Rule::crash(),
-            Rule::later(Kind::MemberMoved),
-            Rule::on_same_node(Kind::MemberDown),
-            Rule::on_same_node(Kind::MemberGone),
-            Rule::on_same_node(Kind::MemberStopping),
-            Rule::member_down_soon_after(true),
-        ],
-        Code::VoterLost => {
-            vec![
-                Rule::on_same_node(Kind::MemberDown),
-                Rule::on_same_node(Kind::MemberGone),
-                Rule::crash(),
-                Rule::member_down_soon_after(true),
-            ]
-        }
-        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
-            Rule::of(Kind::MemberDown),
-            Rule::of(Kind::MemberGone),
-            Rule::of(Kind::RecoveryBegun),
-            Rule::member_down_soon_after(false),
-        ],
-        Code::Recovering => vec![
-            Rule::on_same_node(Kind::RecoveryBegun),
-            Rule::on_same_node(Kind::NodeStarted),
-        ],
-        Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],
-        Code::TransferStuck => vec![Rule::of(Kind::MemberDown), Rule::of(Kind::LayoutCommitted)],
-        Code::Removed => vec![Rule::on_same_node(Kind::MemberRemoved)],
-        Code::AccessRefused
-        | Code::RequestsRefused
-        | Code::TaskFailing
-        | Code::SourceFailed
-        | Code::SinkBehind
-        | Code::SinkParked
-        | Code::LogFull => vec![Rule::of(Kind::Ordered)],
-        Code::CertificateEnds => vec![Rule::of(Kind::ConfigReloaded)],
-        Code::Twin
-        | Code::FilesGone
-        | Code::FilesUsedUp
-        | Code::ThreadsUsedUp
-        | Code::MemoryShort
-        | Code::Starved
-        | Code::ConfigRefused
-        | Code::ProgramReplaced
-        | Code::BackupFailed
-        | Code::BackupMissing
-        | Code::RestoredCopy
-        | Code::ControlDiverged
-        | Code::MailFailing
-        | Code::SnmpFailing
-        | Code::WebPortFailing
-        | Code::CheckInFailing
-        | Code::AuthorityStuck
-        | Code::SignOnFailing
-        | Code::SyslogFailing
-        | Code::SiteFailing
-        | Code::SiteClockSkew
-        | Code::SavesFenced
-        | Code::IndexFailing
-        | Code::FileBucketFailing
-        | Code::AppFailing
-        | Code::AppAlarm
-        | Code::AppBehind
-        | Code::JobsDead
-        | Code::QueueUnattended
-        | Code::RestoreUnfinished
-        | Code::UpdateFailed
-        | Code::ProgramOutdated
-        | Code::DiskFull
-        | Code::IndexFailed
-        | Code::CorruptRecord
-        | Code::CopiesDiffer
-        | Code::ScrubFailed
-        | Code::CleanupFailing
-        | Code::DiskForecast
-        | Code::SlowDisk
-        | Code::IndexSlow
-        | Code::IndexBehind
-        | Code::LogDropped
-        | Code::LinkBroken
-        | Code::LinkFlaps
-        | Code::LinkSlow
-        | Code::MemberFlaps
-        | Code::ClockSkew => Vec::new(),
-    };
-
-    rules.extend(
-        code.follows_from()
-            .iter()
-            .map(|parent| Rule::raised(*parent, requires_same_node(code, *parent))),
-    );
-    rules
-}
-
-/// Whether `parent` causes `code` only on the same node.
-fn requires_same_node(code: Code, parent: Code) -> bool {
-    matches!(
-        (code, parent),
-        (
-            Code::VoterLost
-                | Code::MemberDown
-                | Code::MemberVanished
-                | Code::MemberFlaps
-                | Code::LinkFlaps
-                | Code::LinkSlow
-                | Code::Recovering
-                | Code::DiskFull
-                | Code::Starved
-                | Code::SlowDisk
-                | Code::IndexSlow,
-            _
-        ) | (
-            Code::RequestsRefused,
-            Code::FilesGone
-                | Code::DiskFull
-                | Code::IndexFailed
-                | Code::Recovering
-                | Code::IndexBehind
-                | Code::ThreadsUsedUp
-                | Code::MemoryShort
-                | Code::Starved
-        ) | (
-            Code::IndexBehind | Code::TransferStuck,
-            Code::DiskFull | Code::SlowDisk | Code::IndexFailed
-        )
-    )
-}
-
-/// The events that may have cleared an alarm.
-fn rules_for_cleared(code: Code) -> Vec<Rule> {
-    match code {
-        Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {
-            vec![
-                Rule::on_same_node(Kind::MemberUp),
-                Rule::on_same_node(Kind::MemberRemoved),
-            ]
-        }
-        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
-            vec![Rule::of(Kind::MemberUp), Rule::of(Kind::LayoutCommitted)]
-        }
-        Code::Recovering => vec![Rule::on_same_node(Kind::RecoveryEnded)],
-        Code::HandoffPaused => vec![Rule::of(Kind::HandoffResumed), Rule::of(Kind::LayoutAtRest)],
-        Code::CertificateEnds | Code::ConfigRefused => {
-            vec![Rule::on_same_node(Kind::ConfigReloaded)]
-        }
-        Code::Removed
-        | Code::FilesGone
-        | Code::FilesUsedUp
-        | Code::ThreadsUsedUp
-        | Code::MemoryShort
-        | Code::Starved
-        | Code::AccessRefused
-        | Code::RequestsRefused
-        | Code::ProgramReplaced
-        | Code::BackupFailed
-        | Code::BackupMissing
-        | Code::RestoredCopy
-        | Code::ControlDiverged
-        | Code::TaskFailing
-        | Code::MailFailing
-        | Code::SnmpFailing
-        | Code::WebPortFailing
-        | Code::CheckInFailing
-        | Code::AuthorityStuck
-        | Code::SignOnFailing
-        | Code::SyslogFailing
-        | Code::SiteFailing
-        | Code::SiteClockSkew
-        | Code::SourceFailed
-        | Code::SinkBehind
-        | Code::SinkParked
-        | Code::SavesFenced
-        | Code::IndexFailing
-        | Code::FileBucketFailing
-        | Code::AppFailing
-        | Code::AppAlarm
-        | Code::AppBehind
-        | Code::JobsDead
-        | Code::QueueUnattended
-        | Code::LogFull
-        | Code::RestoreUnfinished
-        | Code::UpdateFailed
-        | Code::ProgramOutdated
-        | Code::Twin
-        | Code::DiskFull
-        | Code::IndexFailed
-        | Code::CorruptRecord
-        | Code::CopiesDiffer
-        | Code::ScrubFailed
-        | Code::CleanupFailing
-        | Code::DiskForecast
-        | Code::SlowDisk
-        | Code::IndexSlow
-        | Code::IndexBehind
-        | Code::TransferStuck
-        | Code::LogDropped
-        | Code::LinkBroken
-        | Code::LinkFlaps
-        | Code::LinkSlow
-        | Code::MemberFlaps
-        | Code::ClockSkew => Vec::new(),
     }
 }

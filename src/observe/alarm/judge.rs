@@ -37,11 +37,11 @@ const SLOW_SYNC: Duration = Duration::from_millis(500);
 /// With fewer syncs in the window no alarm is raised, because one slow sync would decide the
 /// percentile.
 const SLOW_SYNCS_MIN: u64 = 20;
-/// Samples of the sync histogram in the window: one minute.
+/// This many samples of the sync histogram span one minute.
 const SYNC_WINDOW_SAMPLES: usize = 13;
 /// The step in which major page faults are counted.
 const FAULTS_STEP: Duration = Duration::from_secs(2);
-/// The faults must last this many steps in a row.
+/// A rate of page faults counts only if it lasts this many steps in a row.
 const FAULTS_STEPS: usize = 4;
 
 /// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each
@@ -53,14 +53,16 @@ pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     let median = match ahead_ms.len() {
         0 => return Vec::new(),
         2 => 0,
-        all => sorted.get((all - 1) / 2).copied().unwrap_or(0),
+        count => sorted.get((count - 1) / 2).copied().unwrap_or(0),
     };
 
     let max = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
-    let off = ahead_ms
+    ahead_ms
         .iter()
-        .map(|(node, ahead)| (*node, ahead.saturating_sub(median)));
-    off.filter(|(node, off)| off.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me))
+        .map(|(node, ahead)| (*node, ahead.saturating_sub(median)))
+        .filter(|(node, offset)| {
+            offset.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me)
+        })
         .collect()
 }
 
@@ -79,7 +81,7 @@ pub struct Syncs {
 }
 
 impl Syncs {
-    /// Takes the histogram of all syncs since the start.
+    /// Records a sample of the histogram that counts all syncs since the start of the process.
     pub fn record(&mut self, counts: [u64; SYNC_BUCKETS]) {
         if self.samples.len() >= SYNC_WINDOW_SAMPLES {
             self.samples.pop_front();
@@ -91,13 +93,15 @@ impl Syncs {
     pub fn too_slow_ms(&self) -> Option<u64> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
+
         let counts: Vec<u64> = last
             .iter()
             .zip(first)
-            .map(|(now, then)| now.saturating_sub(*then))
+            .map(|(now, before)| now.saturating_sub(*before))
             .collect();
-        let all: u64 = counts.iter().sum();
-        if all < SLOW_SYNCS_MIN {
+
+        let total: u64 = counts.iter().sum();
+        if total < SLOW_SYNCS_MIN {
             return None;
         }
         sync_p99_ms(&counts).filter(|ms| *ms > millis(SLOW_SYNC))
@@ -130,7 +134,7 @@ struct DelaySample {
     /// The time since the previous check, with the delay capped.
     took_ms: u64,
     /// The delay, capped at [`SINGLE_DELAY_MAX`].
-    counts_ms: u64,
+    capped_ms: u64,
     /// The full delay.
     late_ms: u64,
 }
@@ -138,38 +142,38 @@ struct DelaySample {
 impl Lateness {
     /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped,
     /// because a single long one means that the process was stopped, not starved.
-    pub fn look(&mut self, due_ms: u64, late_ms: u64) {
-        let counts_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
+    pub fn observe(&mut self, due_ms: u64, late_ms: u64) {
+        let capped_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
         self.samples.push_back(DelaySample {
-            took_ms: due_ms.saturating_add(counts_ms),
-            counts_ms,
+            took_ms: due_ms.saturating_add(capped_ms),
+            capped_ms,
             late_ms,
         });
-        let mut all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
-        while let Some(first) = self
-            .samples
-            .front()
-            .filter(|first| all_ms - first.took_ms >= millis(STARVED_WINDOW))
+        let mut total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
+
+        while let Some(first) = self.samples.front()
+            && total_ms - first.took_ms >= millis(STARVED_WINDOW)
         {
-            all_ms -= first.took_ms;
+            total_ms -= first.took_ms;
             self.samples.pop_front();
         }
     }
 
     /// The delay as a percentage of the window, and the longest single delay in milliseconds.
     pub fn late(&self) -> (u64, u64) {
-        let all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
-        let late_ms: u64 = self.samples.iter().map(|sample| sample.counts_ms).sum();
+        let total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
+        let late_ms: u64 = self.samples.iter().map(|sample| sample.capped_ms).sum();
         let longest = self
             .samples
             .iter()
             .map(|sample| sample.late_ms)
             .max()
             .unwrap_or(0);
-        if all_ms < millis(STARVED_WINDOW) / 2 {
+
+        if total_ms < millis(STARVED_WINDOW) / 2 {
             (0, longest)
         } else {
-            (late_ms * 100 / all_ms, longest)
+            (late_ms * 100 / total_ms, longest)
         }
     }
 }
@@ -183,7 +187,7 @@ pub struct Stall {
 
 impl Stall {
     /// Returns the milliseconds for which neither number has changed; 0 if nothing is left.
-    pub fn look(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
+    pub fn observe(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
         self.last_progress = match self.last_progress {
             _ if partitions_left == 0 => None,
             Some((progress, since_ms)) if progress == (partitions_left, received_bytes) => {
@@ -204,13 +208,13 @@ pub struct CpuThrottling {
 }
 
 impl CpuThrottling {
-    /// Takes the total throttled time and returns its percentage of the window, or 0 while the
+    /// Records the total throttled time and returns its percentage of the window, or 0 while the
     /// samples are too few. Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
-    pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
+    pub fn observe(&mut self, now_ms: u64, throttled_total_ms: u64) -> u64 {
         if self
             .samples
             .back()
-            .is_some_and(|(_, last)| *last > held_back_ms)
+            .is_some_and(|(_, last)| *last > throttled_total_ms)
         {
             // The counter has gone down, so it belongs to a different CPU limit now.
             self.samples.clear();
@@ -218,7 +222,7 @@ impl CpuThrottling {
         if self.samples.back().is_none_or(|(at_ms, _)| {
             now_ms.saturating_sub(*at_ms) >= millis(THROTTLING_SAMPLE_EVERY)
         }) {
-            self.samples.push_back((now_ms, held_back_ms));
+            self.samples.push_back((now_ms, throttled_total_ms));
         }
 
         let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > millis(STARVED_WINDOW);
@@ -230,11 +234,11 @@ impl CpuThrottling {
             return 0;
         };
         let took_ms = now_ms.saturating_sub(since_ms);
-        let held_ms = held_back_ms.saturating_sub(before_ms);
+        let throttled_ms = throttled_total_ms.saturating_sub(before_ms);
         if took_ms < millis(STARVED_WINDOW) / 2 {
             0
         } else {
-            (held_ms.saturating_mul(100) / took_ms).min(100)
+            (throttled_ms.saturating_mul(100) / took_ms).min(100)
         }
     }
 }
@@ -243,22 +247,22 @@ impl CpuThrottling {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RefusedThreads {
     last_count: Option<u64>,
-    rose_ms: Option<u64>,
+    last_rise_ms: Option<u64>,
 }
 
 impl RefusedThreads {
     /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are
     /// ignored.
-    pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
+    pub fn observe(&mut self, now_ms: u64, refused: u64) -> bool {
         if self
             .last_count
             .replace(refused)
             .is_some_and(|last_count| refused > last_count)
         {
-            self.rose_ms = Some(now_ms);
+            self.last_rise_ms = Some(now_ms);
         }
-        self.rose_ms
-            .is_some_and(|rose| now_ms.saturating_sub(rose) <= millis(THREAD_REFUSAL_WINDOW))
+        self.last_rise_ms
+            .is_some_and(|rise_ms| now_ms.saturating_sub(rise_ms) <= millis(THREAD_REFUSAL_WINDOW))
     }
 }
 
@@ -270,10 +274,10 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Takes the total and returns the lowest rate per second of the last `FAULTS_STEPS` steps, or
-    /// 0 while the samples are too few. The minimum ignores the short burst in which a start loads
-    /// the program.
-    pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
+    /// Records the total of faults and returns the lowest rate per second of the last
+    /// `FAULTS_STEPS` steps, or 0 while the samples are too few. The minimum ignores the short
+    /// burst in which a start loads the program.
+    pub fn observe(&mut self, now_ms: u64, faults: u64) -> u64 {
         if self
             .samples
             .back()
@@ -304,7 +308,7 @@ pub enum TokenRefusal {
     /// The token is unknown, removed or expired.
     Unknown,
     /// The token is valid, but does not permit the request.
-    NotEnough,
+    Forbidden,
 }
 
 /// Requests refused because of their token within `ACCESS_REFUSED_WINDOW`.
@@ -331,7 +335,7 @@ pub struct ManyRefused {
     pub missing: u64,
     pub unknown: u64,
     pub forbidden: u64,
-    /// Distinct addresses that were recorded.
+    /// The number of distinct addresses that were recorded.
     pub addresses: usize,
     /// Some addresses were not recorded.
     pub has_more_addresses: bool,
@@ -340,7 +344,7 @@ pub struct ManyRefused {
 }
 
 impl RefusedTokens {
-    pub fn note(&mut self, why: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
+    pub fn record(&mut self, reason: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
         self.drop_old_steps(now_ms);
         let is_new =
             |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
@@ -354,10 +358,10 @@ impl RefusedTokens {
         let Some(step) = self.steps.back_mut() else {
             return;
         };
-        match why {
+        match reason {
             TokenRefusal::Missing => step.missing += 1,
             TokenRefusal::Unknown => step.unknown += 1,
-            TokenRefusal::NotEnough => step.forbidden += 1,
+            TokenRefusal::Forbidden => step.forbidden += 1,
         }
 
         let has_room = step.from.len() < ACCESS_REFUSED_ADDRESSES;
@@ -371,10 +375,10 @@ impl RefusedTokens {
 
     /// Returns a summary if the refusals justify an alarm: they are numerous, span several steps
     /// and have not stopped.
-    pub fn many(&mut self, now_ms: u64) -> Option<ManyRefused> {
+    pub fn summary(&mut self, now_ms: u64) -> Option<ManyRefused> {
         self.drop_old_steps(now_ms);
         let last_ms = self.steps.back()?.began_ms;
-        let sum = |of: fn(&WindowStep) -> u64| self.steps.iter().map(of).sum::<u64>();
+        let sum = |field: fn(&WindowStep) -> u64| self.steps.iter().map(field).sum::<u64>();
         let missing = sum(|step| step.missing);
         let unknown = sum(|step| step.unknown);
         let forbidden = sum(|step| step.forbidden);
@@ -387,19 +391,20 @@ impl RefusedTokens {
             return None;
         }
 
-        let mut from: BTreeMap<IpAddr, u64> = BTreeMap::new();
+        let mut by_address: BTreeMap<IpAddr, u64> = BTreeMap::new();
         for (address, count) in self.steps.iter().flat_map(|step| &step.from) {
-            *from.entry(*address).or_default() += count;
+            *by_address.entry(*address).or_default() += count;
         }
+
         let has_more_addresses = self.steps.iter().any(|step| step.has_more_addresses);
-        let addresses = from.len();
+        let addresses = by_address.len();
         Some(ManyRefused {
             missing,
             unknown,
             forbidden,
             addresses,
             has_more_addresses,
-            top_address: from.into_iter().max_by_key(|(_, count)| *count),
+            top_address: by_address.into_iter().max_by_key(|(_, count)| *count),
         })
     }
 

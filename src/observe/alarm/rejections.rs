@@ -29,13 +29,13 @@ const REJECTED_CODES: usize = 8;
 /// KiB.
 const REJECTED_ADDRESSES: usize = 64;
 
-/// Who is at fault.
+/// The side that has caused a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// The cluster is at fault: the request was valid.
-    Ours,
+    Cluster,
     /// The client is at fault.
-    Theirs,
+    Client,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ struct CodeCount {
 pub struct ManyRejected {
     /// All requests in the window, including rejected connections.
     pub requests: u64,
-    /// Rejections with this `fault`.
+    /// The number of rejections with this `fault`.
     pub refused: u64,
     pub fault: Fault,
     /// The most frequent code. `times` is its count.
@@ -99,11 +99,12 @@ pub struct ManyRejected {
 }
 
 impl Rejections {
-    pub fn note(&mut self, rejection: Rejection<'_>, requests: u64, now_ms: u64) {
+    pub fn record(&mut self, rejection: Rejection<'_>, requests: u64, now_ms: u64) {
         self.advance(requests, now_ms);
         let Some(step) = self.steps.back_mut() else {
             return;
         };
+
         step.uncounted += u64::from(!rejection.counted);
         if step.by_code.len() >= REJECTED_CODES && !step.by_code.contains_key(rejection.code) {
             return;
@@ -152,13 +153,14 @@ impl Rejections {
     /// Returns a summary if the rejections justify an alarm: they are a large share of all
     /// requests, span several steps and have not stopped.
     #[must_use]
-    pub fn many(&mut self, requests: u64, now_ms: u64) -> Option<ManyRejected> {
+    pub fn summary(&mut self, requests: u64, now_ms: u64) -> Option<ManyRejected> {
         self.advance(requests, now_ms);
         let requests = requests.saturating_sub(self.steps.front()?.requests)
-            + self.steps.iter().map(|s| s.uncounted).sum::<u64>();
+            + self.steps.iter().map(|step| step.uncounted).sum::<u64>();
+
         let summary_for = |fault, percent| self.summarize(fault, percent, requests, now_ms);
-        summary_for(Fault::Ours, REJECTED_CLUSTER_FAULT_PERCENT)
-            .or_else(|| summary_for(Fault::Theirs, REJECTED_CLIENT_FAULT_PERCENT))
+        summary_for(Fault::Cluster, REJECTED_CLUSTER_FAULT_PERCENT)
+            .or_else(|| summary_for(Fault::Client, REJECTED_CLIENT_FAULT_PERCENT))
     }
 
     fn summarize(
@@ -185,14 +187,15 @@ impl Rejections {
             .collect();
         let last_ms = affected_steps.last()?.0;
 
-        let mut all: BTreeMap<&'static str, CodeCount> = BTreeMap::new();
+        let mut totals: BTreeMap<&'static str, CodeCount> = BTreeMap::new();
         for (code, count) in affected_steps.iter().flat_map(|(_, counts)| counts) {
-            all.entry(*code)
+            totals
+                .entry(*code)
                 .and_modify(|sum| sum.add(count))
                 .or_insert_with(|| count.clone());
         }
 
-        let refused: u64 = all.values().map(|count| count.times).sum();
+        let refused: u64 = totals.values().map(|count| count.times).sum();
         let is_over = now_ms.saturating_sub(last_ms) >= millis(REJECTED_CLEAR_AFTER);
         if is_over
             || affected_steps.len() < REJECTED_STEPS_MIN
@@ -202,25 +205,19 @@ impl Rejections {
             return None;
         }
 
-        let (
-            code,
-            CodeCount {
-                times,
-                last_message,
-                from,
-                bucket,
-                ..
-            },
-        ) = all.into_iter().max_by_key(|(_, count)| count.times)?;
+        let (code, most_frequent) = totals.into_iter().max_by_key(|(_, count)| count.times)?;
         Some(ManyRejected {
             requests,
             refused,
             fault,
             code,
-            times,
-            last_message,
-            bucket,
-            top_address: from.into_iter().max_by_key(|(_, count)| *count),
+            times: most_frequent.times,
+            last_message: most_frequent.last_message,
+            bucket: most_frequent.bucket,
+            top_address: most_frequent
+                .from
+                .into_iter()
+                .max_by_key(|(_, count)| *count),
         })
     }
 }
@@ -240,7 +237,7 @@ impl CodeCount {
 mod tests {
     use super::{Fault, REJECTED_CODES, Rejection, Rejections};
 
-    fn no(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
+    fn rejection(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
         Rejection {
             code,
             fault,
@@ -253,80 +250,90 @@ mod tests {
 
     /// Simulates `requests` requests in each second, including the `refused` ones.
     fn after(seconds: u64, requests: u64, refused: &[Rejection<'_>]) -> (Rejections, u64) {
-        let mut away = Rejections::default();
+        let mut rejections = Rejections::default();
         let mut all = 0;
         for second in 0..seconds {
             all += requests;
-            away.advance(all, second * 1000);
+            rejections.advance(all, second * 1000);
             refused
                 .iter()
-                .for_each(|no| away.note(*no, all, second * 1000));
+                .for_each(|rejection| rejections.record(*rejection, all, second * 1000));
         }
-        (away, all)
+        (rejections, all)
     }
 
     #[test]
-    fn a_good_part_of_what_is_asked_is_told_with_its_commonest_reason() {
+    fn a_large_share_of_rejections_is_reported_with_its_most_frequent_code() {
         let refused = [
-            no("busy", Fault::Ours, 1),
-            no("no_quorum", Fault::Ours, 2),
-            no("no_quorum", Fault::Ours, 2),
+            rejection("busy", Fault::Cluster, 1),
+            rejection("no_quorum", Fault::Cluster, 2),
+            rejection("no_quorum", Fault::Cluster, 2),
         ];
-        let (mut away, all) = after(30, 20, &refused);
-        let many = away.many(all, 29_000).unwrap();
-        assert_eq!((many.code, many.times, many.refused), ("no_quorum", 60, 90));
+        let (mut rejections, all) = after(30, 20, &refused);
+        let summary = rejections.summary(all, 29_000).unwrap();
         assert_eq!(
-            (many.fault, many.top_address),
-            (Fault::Ours, Some(([10, 0, 0, 2].into(), 60)))
+            (summary.code, summary.times, summary.refused),
+            ("no_quorum", 60, 90)
         );
-        assert_eq!(many.last_message, "two of three owners");
-        assert!((560..=600).contains(&many.requests), "{}", many.requests);
-        assert!(away.many(all, 29_000 + 60_000).is_none(), "it is over");
+        assert_eq!(
+            (summary.fault, summary.top_address),
+            (Fault::Cluster, Some(([10, 0, 0, 2].into(), 60)))
+        );
+        assert_eq!(summary.last_message, "two of three owners");
+        assert!(
+            (560..=600).contains(&summary.requests),
+            "{}",
+            summary.requests
+        );
+        assert!(
+            rejections.summary(all, 29_000 + 60_000).is_none(),
+            "it is over"
+        );
     }
 
     #[test]
-    fn a_burst_a_small_part_and_what_a_few_ask_wrongly_are_not() {
-        let ours = [no("busy", Fault::Ours, 1); 3];
-        let (mut burst, all) = after(5, 20, &ours);
-        assert!(burst.many(all, 4_000).is_none());
-        let (mut few, all) = after(30, 1000, &ours);
-        assert!(few.many(all, 29_000).is_none());
-        let theirs = [no("no_such_bucket", Fault::Theirs, 1); 3];
-        let (mut wrong, all) = after(30, 20, &theirs);
-        assert!(wrong.many(all, 29_000).is_none());
-        let (mut most, all) = after(30, 5, &theirs);
-        assert_eq!(most.many(all, 29_000).unwrap().fault, Fault::Theirs);
+    fn a_burst_a_small_share_and_a_few_client_faults_are_not_reported() {
+        let cluster_faults = [rejection("busy", Fault::Cluster, 1); 3];
+        let (mut burst, all) = after(5, 20, &cluster_faults);
+        assert!(burst.summary(all, 4_000).is_none());
+        let (mut few, all) = after(30, 1000, &cluster_faults);
+        assert!(few.summary(all, 29_000).is_none());
+        let client_faults = [rejection("no_such_bucket", Fault::Client, 1); 3];
+        let (mut wrong, all) = after(30, 20, &client_faults);
+        assert!(wrong.summary(all, 29_000).is_none());
+        let (mut most, all) = after(30, 5, &client_faults);
+        assert_eq!(most.summary(all, 29_000).unwrap().fault, Fault::Client);
     }
 
     #[test]
-    fn connections_that_never_became_requests_count_among_what_was_asked() {
-        let shut = [Rejection {
+    fn rejected_connections_count_as_requests() {
+        let closed = [Rejection {
             counted: false,
-            ..no("tls_handshake", Fault::Theirs, 1)
+            ..rejection("tls_handshake", Fault::Client, 1)
         }; 3];
-        let (mut away, all) = after(30, 0, &shut);
-        let many = away.many(all, 29_000).unwrap();
-        assert_eq!((many.requests, many.refused), (90, 90));
+        let (mut rejections, all) = after(30, 0, &closed);
+        let summary = rejections.summary(all, 29_000).unwrap();
+        assert_eq!((summary.requests, summary.refused), (90, 90));
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let mut away = Rejections::default();
+        let mut rejections = Rejections::default();
         for n in 0..100_000_u32 {
             let code: &'static str =
                 ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"][n as usize % 10];
             let [_, a, b, c] = n.to_be_bytes();
-            away.note(
+            rejections.record(
                 Rejection {
                     from: Some([10, a, b, c].into()),
-                    ..no(code, Fault::Ours, 0)
+                    ..rejection(code, Fault::Cluster, 0)
                 },
                 0,
                 u64::from(n),
             );
         }
-        assert!(away.steps.len() <= 13, "{}", away.steps.len());
-        for step in &away.steps {
+        assert!(rejections.steps.len() <= 13, "{}", rejections.steps.len());
+        for step in &rejections.steps {
             assert!(step.by_code.len() <= REJECTED_CODES);
             assert!(step.by_code.values().all(|count| count.from.len() <= 64));
         }

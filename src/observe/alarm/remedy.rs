@@ -9,6 +9,7 @@ use ringfort_proto::resource::ResourceKind;
 /// The prefixes that identify a shell command in the text of an alarm.
 const COMMAND_PREFIXES: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "];
 
+/// The console page on which an operator can fix an alarm, and the advice for doing so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remedy {
     pub path: String,
@@ -225,21 +226,21 @@ impl Remedy {
         }
     }
 
-    /// Replaces the sentences that name a command by the advice.
+    /// Replaces the first sentence that names a command by the advice, and drops further ones.
     pub fn to_do(&self, text: &str) -> String {
         let mut advice = Some(self.advice);
-        let kept = sentences(text).filter_map(|it| {
-            if names_a_command(it) {
+        let kept = sentences(text).filter_map(|sentence| {
+            if names_a_command(sentence) {
                 advice.take()
             } else {
-                Some(it)
+                Some(sentence)
             }
         });
         kept.collect::<Vec<_>>().join(" ")
     }
 }
 
-/// A cause without the clauses that name a command.
+/// Removes the clauses that name a command from the cause of an alarm.
 pub fn cause_without_commands(text: &str) -> String {
     let strip_commands = |sentence: &str| {
         if !names_a_command(sentence) {
@@ -247,7 +248,7 @@ pub fn cause_without_commands(text: &str) -> String {
         }
         let clauses: Vec<&str> = sentence
             .split("; ")
-            .filter(|it| !names_a_command(it))
+            .filter(|clause| !names_a_command(clause))
             .collect();
         (!clauses.is_empty()).then(|| format!("{}.", clauses.join("; ").trim_end_matches('.')))
     };

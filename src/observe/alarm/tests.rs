@@ -48,7 +48,7 @@ fn every_code_has_a_name_of_its_own_and_no_circle_of_causes() {
 }
 
 #[test]
-fn an_alarm_is_raised_after_its_patience_and_says_since_when_it_stands() {
+fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
     let mut board = Board::default();
     let update = |board: &mut Board, ms| {
         board.update(vec![found(Code::NoControl, Subject::Cluster)], at(ms))
@@ -67,7 +67,7 @@ fn an_alarm_is_raised_after_its_patience_and_says_since_when_it_stands() {
 }
 
 #[test]
-fn what_comes_and_goes_before_its_patience_is_over_is_no_alarm() {
+fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
     let mut board = Board::default();
     for ms in (0..5_000).step_by(500) {
         let wrong = ms % 1_000 == 0;
@@ -83,11 +83,11 @@ fn what_comes_and_goes_before_its_patience_is_over_is_no_alarm() {
 }
 
 #[test]
-fn a_machine_that_was_never_heard_is_not_called_down_before_the_doubt_is_over() {
+fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
     let mut board = Board::default();
     let unheard = || {
         vec![Finding {
-            doubt_ms: 5_000,
+            raise_delay_ms: 5_000,
             ..found(Code::MemberDown, NODE)
         }]
     };
@@ -96,10 +96,10 @@ fn a_machine_that_was_never_heard_is_not_called_down_before_the_doubt_is_over() 
     assert!(codes(&board).is_empty());
     board.update(unheard(), at(5_000));
     assert_eq!(codes(&board), [Code::MemberDown]);
-    let mut heard = Board::default();
-    heard.update(vec![found(Code::MemberDown, NODE)], at(0));
+    let mut seen_before = Board::default();
+    seen_before.update(vec![found(Code::MemberDown, NODE)], at(0));
     assert_eq!(
-        codes(&heard),
+        codes(&seen_before),
         [Code::MemberDown],
         "who was heard and fell silent is down at once"
     );
@@ -142,13 +142,13 @@ fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_th
     };
     board.update(all(), at(0));
     board.update(all(), at(10_000));
-    let told: Vec<_> = board
+    let results: Vec<_> = board
         .alarms()
         .iter()
         .map(|alarm| (alarm.code, alarm.follows_from, alarm.follow))
         .collect();
     assert_eq!(
-        told,
+        results,
         [
             (Code::DiskFull, None, 0),
             (Code::MemberVanished, None, 3),
@@ -171,13 +171,13 @@ fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
     };
     board.update(all(), at(0));
     board.update(all(), at(10_000));
-    let told: Vec<_> = board
+    let results: Vec<_> = board
         .alarms()
         .iter()
         .map(|alarm| (alarm.code, alarm.follows_from, alarm.follow))
         .collect();
     assert_eq!(
-        told,
+        results,
         [
             (Code::LinkBroken, None, 1),
             (Code::NoQuorum, Some(Code::LinkBroken), 0)
@@ -227,7 +227,7 @@ fn the_clock_that_differs_from_most_is_the_wrong_one_also_where_it_is_the_own() 
 }
 
 #[test]
-fn a_disk_is_slow_when_one_sync_of_a_hundred_is_and_there_were_enough_to_tell() {
+fn a_disk_is_slow_if_the_99th_percentile_of_enough_syncs_is() {
     assert_eq!(
         [0, 1, 3, 4, u64::MAX].map(sync_bucket),
         [0, 1, 2, 3, SYNC_BUCKETS - 1]
@@ -237,32 +237,35 @@ fn a_disk_is_slow_when_one_sync_of_a_hundred_is_and_there_were_enough_to_tell() 
         (counts[sync_bucket(3)], counts[sync_bucket(900)]) = (quick, slow);
         counts
     };
-    let judged = |quick: u64, slow: u64| {
+    let slow_p99_ms = |quick: u64, slow: u64| {
         let mut syncs = Syncs::default();
         syncs.record(counts(5, 5));
         syncs.record(counts(5 + quick, 5 + slow));
         syncs.too_slow_ms()
     };
     assert_eq!(
-        (judged(500, 0), judged(999, 9), judged(0, 3)),
+        (slow_p99_ms(500, 0), slow_p99_ms(999, 9), slow_p99_ms(0, 3)),
         (None, None, None)
     );
-    assert_eq!((judged(100, 5), judged(0, 50)), (Some(1_024), Some(1_024)));
+    assert_eq!(
+        (slow_p99_ms(100, 5), slow_p99_ms(0, 50)),
+        (Some(1_024), Some(1_024))
+    );
 }
 
 #[test]
 fn a_transfer_stands_still_while_neither_what_is_left_nor_what_came_changes() {
     let mut still = Stall::default();
     assert_eq!(
-        (still.look(5, 10, 0), still.look(5, 10, 40_000)),
+        (still.observe(5, 10, 0), still.observe(5, 10, 40_000)),
         (0, 40_000)
     );
     assert_eq!(
-        (still.look(5, 11, 50_000), still.look(5, 11, 51_000)),
+        (still.observe(5, 11, 50_000), still.observe(5, 11, 51_000)),
         (0, 1_000)
     );
     assert_eq!(
-        (still.look(0, 11, 60_000), still.look(3, 11, 90_000)),
+        (still.observe(0, 11, 60_000), still.observe(3, 11, 90_000)),
         (0, 0)
     );
 }
@@ -271,7 +274,8 @@ fn a_transfer_stands_still_while_neither_what_is_left_nor_what_came_changes() {
 fn a_processor_is_held_back_when_much_of_the_time_is_waited_for_and_not_by_one_long_gap() {
     let late = |gaps: &[u64]| {
         let mut lateness = Lateness::default();
-        gaps.iter().for_each(|late_ms| lateness.look(250, *late_ms));
+        gaps.iter()
+            .for_each(|late_ms| lateness.observe(250, *late_ms));
         lateness.late()
     };
     assert_eq!(late(&[250; 10]).0, 50);
@@ -284,98 +288,101 @@ fn a_processor_is_held_back_when_much_of_the_time_is_waited_for_and_not_by_one_l
 }
 
 #[test]
-fn how_long_a_limit_holds_back_is_told_of_the_last_seconds() {
+fn cpu_throttling_is_measured_over_the_last_seconds() {
     let mut held = CpuThrottling::default();
     // It is held back for 90 ms of each 100 from the third second to the eighth, and asked four
     // times a second.
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for quarter in 0..100_u64 {
         let now_ms = 1_000 + quarter * 250;
-        told.push(held.look(now_ms, 5_000 + (quarter.clamp(12, 32) - 12) * 225));
+        results.push(held.observe(now_ms, 5_000 + (quarter.clamp(12, 32) - 12) * 225));
     }
-    assert_eq!(told[16], 0, "too short a time to tell");
-    assert_eq!((told[32], told[40], told[99]), (56, 45, 0), "{told:?}");
-    assert_eq!(held.look(60_000, 0), 0, "another limit");
-    assert_eq!(held.look(66_000, 60_000), 100);
+    assert_eq!(results[16], 0, "too short a time to tell");
+    assert_eq!(
+        (results[32], results[40], results[99]),
+        (56, 45, 0),
+        "{results:?}"
+    );
+    assert_eq!(held.observe(60_000, 0), 0, "another limit");
+    assert_eq!(held.observe(66_000, 60_000), 100);
 }
 
 #[test]
-fn waiting_for_memory_is_told_where_it_goes_on_and_not_of_one_burst() {
-    let told = |per_second: &[u64]| {
+fn sustained_page_faults_are_reported_and_a_burst_is_not() {
+    let results = |per_second: &[u64]| {
         let mut faults = PageFaults::default();
         let mut count = 0;
         let mut last = 0;
         for (second, more) in per_second.iter().enumerate() {
             count += more;
-            // It is looked more often than is counted.
+            // The check runs more often than samples are taken.
             last = (0..4)
-                .map(|quarter| faults.look(second as u64 * 1000 + quarter * 250, count))
+                .map(|quarter| faults.observe(second as u64 * 1000 + quarter * 250, count))
                 .last()
                 .unwrap();
         }
         last
     };
-    assert_eq!(told(&[100; 12]), 100);
-    assert_eq!(told(&[100; 6]), 0, "too early to tell");
-    assert_eq!(told(&[5_000, 0, 0, 0, 0, 0, 0, 0, 0]), 0, "a start");
+    assert_eq!(results(&[100; 12]), 100);
+    assert_eq!(results(&[100; 6]), 0, "too early to tell");
+    assert_eq!(results(&[5_000, 0, 0, 0, 0, 0, 0, 0, 0]), 0, "a start");
     assert_eq!(
-        told(&[[100; 12].as_slice(), &[0; 4]].concat()),
+        results(&[[100; 12].as_slice(), &[0; 4]].concat()),
         0,
         "it is over"
     );
 }
 
 #[test]
-fn refused_threads_are_told_of_for_a_minute_and_not_those_of_before() {
+fn only_new_thread_refusals_are_reported_and_for_a_minute() {
     let mut threads = RefusedThreads::default();
     assert_eq!(
-        [(1_000, 7), (2_000, 7)].map(|(at, count)| threads.look(at, count)),
+        [(1_000, 7), (2_000, 7)].map(|(at, count)| threads.observe(at, count)),
         [false; 2],
         "before this process"
     );
     assert_eq!(
-        [(3_000, 8), (63_000, 8)].map(|(at, count)| threads.look(at, count)),
+        [(3_000, 8), (63_000, 8)].map(|(at, count)| threads.observe(at, count)),
         [true; 2]
     );
-    assert!(!threads.look(63_001, 8), "there was none for a minute");
+    assert!(!threads.observe(63_001, 8), "there was none for a minute");
     assert!(
-        !threads.look(64_000, 2) && threads.look(65_000, 3),
+        !threads.observe(64_000, 2) && threads.observe(65_000, 3),
         "another group counts from its own beginning"
     );
 }
 
-/// So many requests a second over so many seconds, each from one of these addresses in turn; then
-/// it is looked.
+/// So many requests a second over so many seconds, each from one of these addresses in turn.
 fn refused(per_second: u64, seconds: u64, addresses: u8) -> (RefusedTokens, u64) {
     let mut refused = RefusedTokens::default();
     let mut from = (1..=addresses).cycle();
     let start_ms = 1_000_000;
     for at in 0..per_second * seconds {
         let why = if at % 10 == 0 {
-            TokenRefusal::NotEnough
+            TokenRefusal::Forbidden
         } else {
             TokenRefusal::Unknown
         };
         let from = from.next().map(|last| [10, 0, 0, last].into());
-        refused.note(why, from, start_ms + at * 1_000 / per_second);
+        refused.record(why, from, start_ms + at * 1_000 / per_second);
     }
     (refused, start_ms + seconds * 1_000)
 }
 
 #[test]
-fn tokens_that_are_refused_are_told_when_they_are_many_for_some_time_and_until_they_are_over() {
-    let many = |per_second, seconds, addresses| {
+fn many_refused_tokens_are_reported_while_the_refusals_last() {
+    let summary = |per_second, seconds, addresses| {
         let (mut refused, now_ms) = refused(per_second, seconds, addresses);
-        refused.many(now_ms)
+        refused.summary(now_ms)
     };
     assert_eq!(
-        many(1, 600, 1),
+        summary(1, 600, 1),
         None,
         "a person, or a device, that tries each second"
     );
-    assert_eq!(many(4, 600, 4), None, "a few broken devices");
-    assert_eq!(many(1_000, 9, 1), None, "it was stopped at once");
-    let all = many(50, 20, 2).unwrap();
+    assert_eq!(summary(4, 600, 4), None, "a few broken devices");
+    assert_eq!(summary(1_000, 9, 1), None, "it was stopped at once");
+    let all = summary(50, 20, 2).unwrap();
     let ten = Some(([10, 0, 0, 2].into(), 500));
     assert_eq!(
         all,
@@ -388,27 +395,27 @@ fn tokens_that_are_refused_are_told_when_they_are_many_for_some_time_and_until_t
             top_address: ten
         }
     );
-    let minute = many(50, 600, 1).unwrap();
+    let minute = summary(50, 600, 1).unwrap();
     assert!(
         (2_750..=3_000).contains(&(minute.unknown + minute.forbidden)),
         "of the last minute: {minute:?}"
     );
 
     let (mut over, now_ms) = refused(50, 20, 1);
-    assert!(over.many(now_ms + 9_000).is_some() && over.many(now_ms + 15_000).is_none());
-    assert_eq!(over.many(now_ms + 600_000), None);
+    assert!(over.summary(now_ms + 9_000).is_some() && over.summary(now_ms + 15_000).is_none());
+    assert_eq!(over.summary(now_ms + 600_000), None);
 }
 
 #[test]
-fn of_very_many_addresses_only_some_are_kept_and_it_is_said_so() {
+fn the_summary_notes_that_some_addresses_were_not_recorded() {
     let (mut refused, now_ms) = refused(100, 30, 200);
-    let many = refused.many(now_ms).unwrap();
+    let summary = refused.summary(now_ms).unwrap();
     // A step begins where the one before it ended, in the middle of all addresses.
     assert!(
-        many.has_more_addresses && (64..=2 * 64).contains(&many.addresses),
-        "{many:?}"
+        summary.has_more_addresses && (64..=2 * 64).contains(&summary.addresses),
+        "{summary:?}"
     );
-    assert_eq!(many.unknown + many.forbidden, 3_000);
+    assert_eq!(summary.unknown + summary.forbidden, 3_000);
 }
 
 #[test]

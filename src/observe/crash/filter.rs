@@ -18,14 +18,15 @@ pub struct Filter {
 
 impl Filter {
     pub fn new(search: &CrashSearch) -> Result<Self, SearchError> {
-        for (what, given) in [("text", &search.text), ("regex", &search.regex)] {
-            if given
+        for (what, value) in [("text", &search.text), ("regex", &search.regex)] {
+            if value
                 .as_ref()
-                .is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX)
+                .is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX)
             {
                 return Err(SearchError::TooLong { what });
             }
         }
+
         let regex = search.regex.as_deref().map(filter::compile).transpose()?;
         Ok(Self {
             text: search.text.as_deref().map(Phrase::new),
@@ -34,27 +35,27 @@ impl Filter {
     }
 
     /// Whether every report matches.
-    pub fn takes_all(&self) -> bool {
+    pub fn matches_all(&self) -> bool {
         self.text.is_none() && self.regex.is_none()
     }
 
     /// Searches the kind, reason, backtrace, log and the other texts.
-    pub fn fits(&self, report: &Report) -> bool {
-        self.says(report, &|said| {
-            self.text.as_ref().is_none_or(|text| text.is_in(said))
-        }) && self.says(report, &|said| {
-            self.regex.as_ref().is_none_or(|regex| regex.is_match(said))
-        })
+    pub fn matches(&self, report: &Report) -> bool {
+        let has_phrase = |text: &str| self.text.as_ref().is_none_or(|phrase| phrase.is_in(text));
+        let matches_regex =
+            |text: &str| self.regex.as_ref().is_none_or(|regex| regex.is_match(text));
+
+        self.any_text_matches(report, &has_phrase) && self.any_text_matches(report, &matches_regex)
     }
 
-    fn says(&self, report: &Report, fits: &dyn Fn(&str) -> bool) -> bool {
-        let words = [
+    fn any_text_matches(&self, report: &Report, matches: &dyn Fn(&str) -> bool) -> bool {
+        let fields = [
             &report.reason,
             &report.fingerprint,
             &report.name,
             &report.release,
         ];
-        let maybe = [&report.thread, &report.task];
+        let optional_fields = [&report.thread, &report.task];
         let lines = [
             &report.backtrace,
             &report.log,
@@ -63,12 +64,16 @@ impl Filter {
             &report.threads,
             &report.kernel,
         ];
-        self.takes_all()
-            || fits(report.kind.name())
-            || fits(report.id.as_str())
-            || words.into_iter().any(|said| fits(said))
-            || maybe.into_iter().flatten().any(|said| fits(said))
-            || lines.into_iter().flatten().any(|said| fits(said))
+
+        self.matches_all()
+            || matches(report.kind.name())
+            || matches(report.id.as_str())
+            || fields.into_iter().any(|text| matches(text))
+            || optional_fields
+                .into_iter()
+                .flatten()
+                .any(|text| matches(text))
+            || lines.into_iter().flatten().any(|text| matches(text))
     }
 }
 
@@ -100,13 +105,13 @@ mod tests {
         report.finish()
     }
 
-    fn fits(text: &str, regex: &str) -> bool {
-        let given = |said: &str| (!said.is_empty()).then(|| said.to_owned());
+    fn matches(text: &str, regex: &str) -> bool {
+        let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let search = CrashSearch {
-            text: given(text),
-            regex: given(regex),
+            text: value(text),
+            regex: value(regex),
         };
-        Filter::new(&search).unwrap().fits(&report())
+        Filter::new(&search).unwrap().matches(&report())
     }
 
     #[test]
@@ -120,7 +125,7 @@ mod tests {
             "N3",
             "",
         ] {
-            assert!(fits(text, ""), "{text}");
+            assert!(matches(text, ""), "{text}");
         }
         for regex in [
             "^watchdog$",
@@ -131,7 +136,7 @@ mod tests {
             "^repair$",
             "^n3$",
         ] {
-            assert!(fits("", regex), "{regex}");
+            assert!(matches("", regex), "{regex}");
         }
         for (text, regex) in [
             ("panic", ""),
@@ -139,9 +144,9 @@ mod tests {
             ("slow", "panic"),
             ("panic", "slow"),
         ] {
-            assert!(!fits(text, regex), "{text} {regex}");
+            assert!(!matches(text, regex), "{text} {regex}");
         }
-        assert!(fits("slow", "watchdog"), "each may be in another text");
+        assert!(matches("slow", "watchdog"), "each may be in another text");
     }
 
     #[test]
@@ -157,8 +162,11 @@ mod tests {
                 text: None,
                 regex: Some(bad.to_owned()),
             };
-            let says = Filter::new(&search).unwrap_err().to_string();
-            assert!(!says.contains('\n') && says.contains('`'), "{says}");
+            let message = Filter::new(&search).unwrap_err().to_string();
+            assert!(
+                !message.contains('\n') && message.contains('`'),
+                "{message}"
+            );
         }
         let long = CrashSearch {
             text: Some("x".repeat(300)),
@@ -176,6 +184,6 @@ mod tests {
             text: None,
             regex: Some("(a*)*(a*)*b$".to_owned()),
         };
-        assert!(!Filter::new(&costly).unwrap().fits(&report));
+        assert!(!Filter::new(&costly).unwrap().matches(&report));
     }
 }

@@ -1,10 +1,10 @@
-//! Counts the failures that repeat a reported one. The app's host counts them, and the report
-//! follows at intervals.
+//! Counts the failures that repeat a reported one. The app's host increments the count, and the
+//! stored report is updated from it at intervals.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Clones share one count.
+/// The number of repeats of one failure. Clones share one count.
 #[derive(Debug, Clone, Default)]
 pub struct RepeatCounter(Arc<Shared>);
 

@@ -29,7 +29,7 @@ fn what_a_later_release_adds_is_passed_over_and_what_is_missing_is_empty() {
 }
 
 #[test]
-fn the_worst_of_everything_fits_and_says_what_was_cut() {
+fn the_largest_report_fits_and_lists_what_was_cut() {
     let bad = "\u{1b}[31m\"\\\u{0}".repeat(1000);
     let many = vec![bad.clone(); 1000];
     let worst = Report {

@@ -10,75 +10,12 @@ use ringfort_proto::sources::state::Run;
 
 /// A source that runs every minute would fill the timeline, so its ordinary changes are reported
 /// once in this interval.
-const SOURCE_TOLD_EVERY_MS: u64 = 3_600_000;
+const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 pub fn between(before: &State, after: &State) -> Vec<Event> {
-    let sealed =
-        before.sections.documents.sealed_ms.saturating_add(1)..=after.sections.documents.sealed_ms;
     let mut changes = Vec::new();
-    if !sealed.is_empty() {
-        for (name, document) in after.sections.documents.all.iter() {
-            let last_known_version = before
-                .sections
-                .documents
-                .all
-                .get(name)
-                .and_then(|it| it.versions.last())
-                .map_or(0, |last| last.number);
-            for version in document
-                .versions
-                .iter()
-                .filter(|it| it.number <= last_known_version && !it.is_cancelled)
-            {
-                if version.from_ms > version.made_ms && sealed.contains(&version.from_ms) {
-                    let verb = if version.content.is_some() {
-                        "came into force"
-                    } else {
-                        "removed it"
-                    };
-                    let at = time::rfc3339(version.from_ms);
-                    let text = format!(
-                        "the staged version {} of document `{name}` {verb} at {at}",
-                        version.number
-                    );
-                    changes.push((
-                        AuditAction::WriteData.on(ResourceKind::Document, name),
-                        text,
-                    ));
-                }
-            }
-        }
-    }
-
-    for (name, source) in after.sections.sources.iter() {
-        let Some((run, earlier)) = source.runs.split_last() else {
-            continue;
-        };
-        let is_new = before
-            .sections
-            .sources
-            .get(name)
-            .is_none_or(|old| old.runs.last() != Some(run));
-        if is_new && should_report(run, earlier) {
-            let (action, verb) = match run.counts.removed {
-                _ if earlier.is_empty() => (AuditAction::Create, "filled"),
-                0 => (AuditAction::WriteData, "changed"),
-                _ => (AuditAction::DeleteData, "changed"),
-            };
-            let at = time::rfc3339(run.tick_ms);
-            let bucket = &source.definition.bucket;
-            let text = format!(
-                "source `{name}` {verb} bucket `{bucket}` in its run of {at}: {}",
-                run.counts
-            );
-            changes.push((
-                action
-                    .on(ResourceKind::Source, name)
-                    .with_resources([ResourceKind::Bucket.named(bucket)]),
-                text,
-            ));
-        }
-    }
+    add_document_changes(before, after, &mut changes);
+    add_source_changes(before, after, &mut changes);
 
     // Every node produces the same text. With its hash as the epoch, the timeline merges their
     // reports into one entry.
@@ -90,21 +27,95 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     changes.into_iter().map(event).collect()
 }
 
+/// Describes the staged versions of documents that took effect between the two states.
+fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
+    let sealed =
+        before.sections.documents.sealed_ms.saturating_add(1)..=after.sections.documents.sealed_ms;
+    if sealed.is_empty() {
+        return;
+    }
+
+    for (name, document) in after.sections.documents.all.iter() {
+        let last_known_version = before
+            .sections
+            .documents
+            .all
+            .get(name)
+            .and_then(|document| document.versions.last())
+            .map_or(0, |last| last.number);
+
+        for version in &document.versions {
+            let was_staged =
+                version.number <= last_known_version && version.from_ms > version.made_ms;
+            if !was_staged || version.is_cancelled || !sealed.contains(&version.from_ms) {
+                continue;
+            }
+
+            let verb = if version.content.is_some() {
+                "came into force"
+            } else {
+                "removed it"
+            };
+            let at = time::rfc3339(version.from_ms);
+            let text = format!(
+                "the staged version {} of document `{name}` {verb} at {at}",
+                version.number
+            );
+            changes.push((
+                AuditAction::WriteData.on(ResourceKind::Document, name),
+                text,
+            ));
+        }
+    }
+}
+
+/// Describes the latest run of each source, if it is new and [`should_report`] selects it.
+fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
+    for (name, source) in after.sections.sources.iter() {
+        let Some((run, earlier)) = source.runs.split_last() else {
+            continue;
+        };
+        let is_new = before
+            .sections
+            .sources
+            .get(name)
+            .is_none_or(|old| old.runs.last() != Some(run));
+        if !is_new || !should_report(run, earlier) {
+            continue;
+        }
+
+        let (action, verb) = match run.counts.removed {
+            _ if earlier.is_empty() => (AuditAction::Create, "filled"),
+            0 => (AuditAction::WriteData, "changed"),
+            _ => (AuditAction::DeleteData, "changed"),
+        };
+        let at = time::rfc3339(run.tick_ms);
+        let bucket = &source.definition.bucket;
+        let text = format!(
+            "source `{name}` {verb} bucket `{bucket}` in its run of {at}: {}",
+            run.counts
+        );
+        let record = action
+            .on(ResourceKind::Source, name)
+            .with_resources([ResourceKind::Bucket.named(bucket)]);
+        changes.push((record, text));
+    }
+}
+
 /// Whether a run gets an event. The first change of each hour does, and so does a run that adds,
 /// changes or removes far more rows than the earlier runs of that hour.
 fn should_report(run: &Run, earlier: &[Run]) -> bool {
     let sizes: [fn(&Run) -> u64; 3] = [
-        |it| it.counts.added,
-        |it| it.counts.changed,
-        |it| it.counts.removed,
+        |run| run.counts.added,
+        |run| run.counts.changed,
+        |run| run.counts.removed,
     ];
     // Skip the oldest run: it may have filled the whole bucket, so it is no baseline for later
     // runs.
     let runs_this_hour = || {
-        earlier
-            .iter()
-            .skip(1)
-            .filter(|it| it.tick_ms / SOURCE_TOLD_EVERY_MS == run.tick_ms / SOURCE_TOLD_EVERY_MS)
+        earlier.iter().skip(1).filter(|other| {
+            other.tick_ms / SOURCE_REPORT_INTERVAL_MS == run.tick_ms / SOURCE_REPORT_INTERVAL_MS
+        })
     };
     sizes
         .iter()

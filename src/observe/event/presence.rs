@@ -16,7 +16,8 @@ pub enum Change {
     /// The machine failed. The text is the cause, as a sentence.
     Down(String),
     UpAgain,
-    /// The machine announced a stop or a restart. The text is a verb phrase that says which.
+    /// The machine announced a stop or a restart. The text is a verb phrase that names which of the
+    /// two.
     Stops(&'static str),
     /// The machine hands its data to the other members.
     Leaves,
@@ -109,7 +110,7 @@ mod tests {
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
-    fn scene(
+    fn snapshot(
         (status, reason, has_alarm): (Status, &'static str, bool),
         state: MemberState,
     ) -> ClusterSnapshot {
@@ -140,47 +141,49 @@ mod tests {
         }
     }
 
-    fn told(looks: &[(Status, &'static str, bool)]) -> Vec<Change> {
+    fn changes_of(checks: &[(Status, &'static str, bool)]) -> Vec<Change> {
         let mut presence = Presence::default();
-        let changes = looks
+        let changes = checks
             .iter()
-            .flat_map(|look| presence.update(&scene(*look, MemberState::Member)));
+            .flat_map(|check| presence.update(&snapshot(*check, MemberState::Member)));
         changes
             .map(|(name, change)| (name == "n2").then_some(change).unwrap())
             .collect()
     }
 
     #[test]
-    fn a_machine_that_fails_and_comes_back_is_told_once_each() {
+    fn a_failure_and_a_return_are_each_logged_once() {
         let suspect = (Status::Suspect, "did not answer one probe", false);
         // The alarm stays briefly after the machine returns, because it may fail again.
-        let shaky = (Status::Up, "answers", true);
-        let looks = [UP, suspect, DOWN, DOWN, shaky, DOWN, shaky, UP, suspect, UP];
+        let flapping = (Status::Up, "answers", true);
+        let checks = [
+            UP, suspect, DOWN, DOWN, flapping, DOWN, flapping, UP, suspect, UP,
+        ];
         assert_eq!(
-            told(&looks),
+            changes_of(&checks),
             [Change::Down("It failed.".to_owned()), Change::UpAgain]
         );
     }
 
     #[test]
-    fn a_start_says_nothing_of_those_that_come_too_and_tells_of_one_that_does_not() {
-        let unheard = (Status::Down, "was not heard since this node started", false);
-        assert_eq!(told(&[unheard, unheard, UP]), []);
+    fn after_a_start_only_a_peer_that_stays_away_is_logged() {
+        let never_seen = (Status::Down, "was not heard since this node started", false);
+        assert_eq!(changes_of(&[never_seen, never_seen, UP]), []);
         assert_eq!(
-            told(&[unheard, DOWN, UP]),
+            changes_of(&[never_seen, DOWN, UP]),
             [Change::Down("It failed.".to_owned()), Change::UpAgain]
         );
     }
 
     #[test]
-    fn a_planned_restart_is_told_as_one_and_is_a_failure_only_where_it_does_not_end() {
+    fn a_planned_restart_is_logged_as_a_failure_only_if_it_does_not_end() {
         let restarts = (Status::Leaving, "said that it restarts", false);
-        let unheard = (Status::Down, "was not heard since this node started", false);
+        let never_seen = (Status::Down, "was not heard since this node started", false);
         assert_eq!(
-            told(&[UP, restarts, restarts, unheard, UP]),
+            changes_of(&[UP, restarts, restarts, never_seen, UP]),
             [Change::Stops("said that it restarts"), Change::UpAgain]
         );
-        let stays_away = told(&[UP, restarts, DOWN]);
+        let stays_away = changes_of(&[UP, restarts, DOWN]);
         assert_eq!(
             stays_away,
             [
@@ -193,25 +196,25 @@ mod tests {
         let stopping = (Status::Leaving, "said that it stops", false);
         let stopped = (Status::Gone, "said that it stops, and did", true);
         assert_eq!(
-            told(&[UP, stopping, stopped, stopped]),
+            changes_of(&[UP, stopping, stopped, stopped]),
             [Change::Stops("said that it stops")]
         );
     }
 
     #[test]
-    fn a_machine_that_leaves_is_told_as_that_and_not_as_down() {
+    fn a_machine_that_leaves_is_not_logged_as_down() {
         let mut presence = Presence::default();
-        let mut look = |seen, state| {
-            let changes = presence.update(&scene(seen, state));
+        let mut check = |seen, state| {
+            let changes = presence.update(&snapshot(seen, state));
             changes
                 .into_iter()
                 .map(|(_, change)| change)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(look(UP, MemberState::Member), []);
-        assert_eq!(look(UP, MemberState::Leaving), [Change::Leaves]);
-        assert_eq!(look(UP, MemberState::Leaving), []);
-        assert_eq!(look(DOWN, MemberState::Removed), [Change::Left]);
-        assert_eq!(look(DOWN, MemberState::Removed), []);
+        assert_eq!(check(UP, MemberState::Member), []);
+        assert_eq!(check(UP, MemberState::Leaving), [Change::Leaves]);
+        assert_eq!(check(UP, MemberState::Leaving), []);
+        assert_eq!(check(DOWN, MemberState::Removed), [Change::Left]);
+        assert_eq!(check(DOWN, MemberState::Removed), []);
     }
 }

@@ -1,11 +1,11 @@
-//! Two looks, one after the other, and what is told of them.
+//! Tests the events that are derived from two consecutive snapshots.
 
 use super::{
     ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents,
     Repaired, Repairs, Stamp, between,
 };
 use crate::alarm::{Key, Subject};
-use crate::event::{AlarmSnapshot, EVENTS_KEPT, REPAIRS_TOGETHER_MS};
+use crate::event::{AlarmSnapshot, EVENTS_KEPT, REPAIR_REPORT_INTERVAL_MS};
 use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
@@ -43,7 +43,7 @@ fn kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
 }
 
 #[test]
-fn a_member_is_told_of_when_it_comes_fails_returns_and_goes() {
+fn a_member_causes_events_when_it_joins_fails_returns_and_leaves() {
     let up = scene(Some(member(Status::Up)));
     assert_eq!(
         kinds(&scene(None), &up),
@@ -84,7 +84,7 @@ fn a_member_is_told_of_when_it_comes_fails_returns_and_goes() {
 }
 
 #[test]
-fn who_is_reached_elsewhere_than_before_is_told_with_both_addresses() {
+fn a_change_of_address_is_reported_with_both_addresses() {
     let at = |address: &str| MemberSnapshot {
         addresses: vec![address.to_owned()],
         ..member(Status::Up)
@@ -112,7 +112,7 @@ fn who_is_reached_elsewhere_than_before_is_told_with_both_addresses() {
 }
 
 #[test]
-fn a_drain_is_told_of_with_its_reason_and_its_end() {
+fn a_drain_is_reported_with_its_reason_and_its_end() {
     let drained = |why: Option<&str>| {
         scene(Some(MemberSnapshot {
             drained: why.map(str::to_owned),
@@ -139,7 +139,7 @@ fn a_drain_is_told_of_with_its_reason_and_its_end() {
 }
 
 #[test]
-fn a_change_of_owners_is_told_of_from_plan_to_rest() {
+fn a_change_of_owners_is_reported_from_plan_to_completion() {
     let at = |staged, planned, settled, both, read_next| ClusterSnapshot {
         staged,
         layout: LayoutSnapshot {
@@ -159,7 +159,7 @@ fn a_change_of_owners_is_told_of_from_plan_to_rest() {
         at(None, 2, 200, 0, 56),
         at(None, 2, 256, 0, 0),
     ];
-    let told: Vec<Vec<Kind>> = steps
+    let reported: Vec<Vec<Kind>> = steps
         .windows(2)
         .map(|pair| kinds(&pair[0], &pair[1]))
         .collect();
@@ -171,9 +171,9 @@ fn a_change_of_owners_is_told_of_from_plan_to_rest() {
         &[Kind::LayoutPhase],
         &[Kind::LayoutAtRest],
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     assert_eq!(kinds(&steps[1], &steps[0]), [Kind::PlanCleared]);
-    // All of it between two looks.
+    // The whole transition happens between two snapshots.
     assert_eq!(
         kinds(&steps[0], &steps[6]),
         [Kind::LayoutCommitted, Kind::LayoutAtRest]
@@ -181,7 +181,7 @@ fn a_change_of_owners_is_told_of_from_plan_to_rest() {
 }
 
 #[test]
-fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
+fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
     let with = |alarms: &[(u64, &str)]| ClusterSnapshot {
         alarms: alarms
             .iter()
@@ -236,7 +236,7 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
 }
 
 #[test]
-fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
+fn a_subscriber_that_reconnects_gets_the_missed_events_or_a_gap() {
     let event = || Event::of_cluster(Kind::LayoutAtRest, String::new());
     let mut kept = RecentEvents::default();
     assert_eq!((kept.after(0).missed, kept.after(1).missed), (false, true));
@@ -247,7 +247,7 @@ fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
         kept.after(seq)
             .events
             .iter()
-            .map(|told| told.seq)
+            .map(|reported| reported.seq)
             .collect::<Vec<_>>()
     };
     let last = EVENTS_KEPT as u64 + 10;
@@ -258,7 +258,7 @@ fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
         [true, false, false]
     );
     assert!(kept.after(last).events.is_empty() && !kept.after(last).missed);
-    // A number of another life: all that is kept, and the word that there was more.
+    // A number from another run gets all kept events, and the flag that some were missed.
     assert!(kept.after(last + 1).missed && seqs(last + 1).len() == EVENTS_KEPT);
 }
 
@@ -306,7 +306,7 @@ fn every_kind_is_found_by_its_name() {
 }
 
 #[test]
-fn another_leader_a_pause_and_a_recovery_are_told_of_at_their_beginning_and_end() {
+fn a_new_leader_a_pause_and_a_recovery_are_reported() {
     let led = |node, term| ClusterSnapshot {
         leader: Some((NodeId(node), term)),
         ..ClusterSnapshot::default()
@@ -343,29 +343,36 @@ fn another_leader_a_pause_and_a_recovery_are_told_of_at_their_beginning_and_end(
     );
 }
 
-/// A look a second.
-fn looked(repairs: &mut Repairs, from_ms: u64, counts: &[u64]) -> Vec<Option<Repaired>> {
+fn observe_each_second(
+    repairs: &mut Repairs,
+    from_ms: u64,
+    counts: &[u64],
+) -> Vec<Option<Repaired>> {
     counts
         .iter()
         .zip(0..)
-        .map(|(count, at)| repairs.look(*count, from_ms + at * 1000))
+        .map(|(count, at)| repairs.observe(*count, from_ms + at * 1000))
         .collect()
 }
 
 #[test]
-fn repairs_are_told_of_once_they_rest() {
+fn repairs_are_reported_once_they_pause() {
     let mut repairs = Repairs::default();
-    let told = looked(&mut repairs, 0, &[0, 0, 0, 0, 2, 5, 5, 5, 5, 5]);
+    let reported = observe_each_second(&mut repairs, 0, &[0, 0, 0, 0, 2, 5, 5, 5, 5, 5]);
     let mut expected = vec![None; 10];
     expected[8] = Some(Repaired {
         keys: 5,
         times: 1,
         over_ms: 1_000,
     });
-    assert_eq!(told, expected);
-    let told = looked(&mut repairs, REPAIRS_TOGETHER_MS + 60_000, &[9, 9, 9, 9]);
+    assert_eq!(reported, expected);
+    let reported = observe_each_second(
+        &mut repairs,
+        REPAIR_REPORT_INTERVAL_MS + 60_000,
+        &[9, 9, 9, 9],
+    );
     assert_eq!(
-        told[3],
+        reported[3],
         Some(Repaired {
             keys: 4,
             times: 1,
@@ -378,15 +385,15 @@ fn repairs_are_told_of_once_they_rest() {
 fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
     let mut repairs = Repairs::default();
     let mut count = 0;
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for second in 0..600 {
         count += u64::from(second % 5 == 0) * 3;
-        told.extend(repairs.look(count, second * 1000));
+        reported.extend(repairs.observe(count, second * 1000));
     }
-    let times: Vec<_> = told.iter().map(|told| told.times).collect();
-    assert_eq!(times, [1, 24, 24, 24, 24], "{told:?}");
+    let times: Vec<_> = reported.iter().map(|reported| reported.times).collect();
+    assert_eq!(times, [1, 24, 24, 24, 24], "{reported:?}");
     assert_eq!(
-        told[1],
+        reported[1],
         Repaired {
             keys: 72,
             times: 24,
@@ -395,17 +402,17 @@ fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
     );
     let rest = repairs.end().unwrap();
     assert_eq!(
-        told.iter().map(|told| told.keys).sum::<u64>() + rest.keys,
+        reported.iter().map(|reported| reported.keys).sum::<u64>() + rest.keys,
         count,
         "none is lost"
     );
-    let text = Event::repaired(NodeId(2), "n2", told[1]).text;
+    let text = Event::repaired(NodeId(2), "n2", reported[1]).text;
     assert_eq!(
         text,
         "72 keys of machine `n2` differed and were made the same, 24 times in 1 min 55 s"
     );
     assert_eq!(
-        Event::repaired(NodeId(2), "n2", told[0]).text,
+        Event::repaired(NodeId(2), "n2", reported[0]).text,
         "3 keys of machine `n2` differed and were made the same"
     );
 }

@@ -10,10 +10,10 @@ use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// The memory of a compiled regular expression, and of a search with it. Far above any typed
-/// expression, and harmless.
+/// The memory limit of a compiled regular expression, and of a search with it. It is far above what
+/// a typed expression needs, and too low to harm the node.
 const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
-/// Depth of parentheses in an expression.
+/// The limit on the nesting of parentheses in an expression.
 const LOG_REGEX_DEPTH_MAX: u32 = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,10 +29,11 @@ pub struct Filter {
     search: LineSearch,
     phrase: Phrase,
     regex: Option<meta::Regex>,
-    /// Finds a word of the phrase in every matching encoded line that has no accents.
-    written_word: Option<meta::Regex>,
-    /// Finds bytes that every encoded line contains which matches `regex`.
-    written: Option<Prefilter>,
+    /// Searches encoded lines for one word of the phrase. An ASCII line without that word cannot
+    /// match, so it is skipped without being parsed.
+    word_prefilter: Option<meta::Regex>,
+    /// Searches encoded lines for bytes that every match of `regex` contains.
+    regex_prefilter: Option<Prefilter>,
     pub after: Option<Key>,
     pub before: Option<Key>,
 }
@@ -43,28 +44,29 @@ impl Filter {
         after: Option<Key>,
         before: Option<Key>,
     ) -> Result<Self, SearchError> {
-        for (what, given) in [
+        for (what, value) in [
             ("text", &search.text),
             ("regex", &search.regex),
             ("target", &search.target),
         ] {
-            if given
+            if value
                 .as_ref()
-                .is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX)
+                .is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX)
             {
                 return Err(SearchError::TooLong { what });
             }
         }
+
         let regex = search.regex.as_deref().map(compile).transpose()?;
-        let written = search.regex.as_deref().and_then(written_regex);
+        let regex_prefilter = search.regex.as_deref().and_then(regex_prefilter);
 
         let text = search.text.as_deref().unwrap_or_default();
         Ok(Self {
             phrase: Phrase::new(text),
-            written_word: written_word(text)?,
+            word_prefilter: word_prefilter(text)?,
             search,
             regex,
-            written,
+            regex_prefilter,
             after,
             before,
         })
@@ -101,53 +103,55 @@ impl Filter {
             start: 0,
             end: bytes.len(),
         };
-        self.written
+        self.regex_prefilter
             .as_ref()
-            .is_none_or(|written| written.find(bytes, span).is_some())
+            .is_none_or(|prefilter| prefilter.find(bytes, span).is_some())
             && self
-                .written_word
+                .word_prefilter
                 .as_ref()
                 .is_none_or(|word| word.is_match(bytes) || !bytes.is_ascii())
     }
 
     /// Whether an encoded line matches.
-    pub fn fits(&self, line: &[u8]) -> bool {
-        let Some(head) = head(line).filter(|head| self.fits_key(head.key)) else {
+    pub fn matches(&self, line: &[u8]) -> bool {
+        let Some(head) = head(line).filter(|head| self.matches_key(head.key)) else {
             return false;
         };
         if head.level.number() > self.level_max() || !self.may_be_in(line) {
             return false;
         }
+
         if self.search.target.is_none() && self.phrase.is_empty() && self.regex.is_none() {
             return true;
         }
-        Record::parse(line).is_some_and(|record| self.fits_record(&record))
+        Record::parse(line).is_some_and(|record| self.matches_record(&record))
     }
 
-    fn fits_key(&self, key: Key) -> bool {
+    fn matches_key(&self, key: Key) -> bool {
         (self.since()..=self.until()).contains(&key.stamp.0)
             && self.after.is_none_or(|after| key > after)
             && self.before.is_none_or(|before| key < before)
     }
 
-    pub fn fits_record(&self, record: &Record) -> bool {
-        let under = |path: &String| {
+    pub fn matches_record(&self, record: &Record) -> bool {
+        let is_under = |path: &String| {
             let rest = record.target.strip_prefix(path.as_str());
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
         };
-        let says = |fits: &dyn Fn(&str) -> bool| {
-            fits(&record.message)
-                || record.fields.values().any(|value| fits(value))
-                || record.spans.iter().any(|span| fits(span))
+        let any_text_matches = |matches: &dyn Fn(&str) -> bool| {
+            matches(&record.message)
+                || record.fields.values().any(|value| matches(value))
+                || record.spans.iter().any(|span| matches(span))
         };
-        self.fits_key(record.key())
+
+        self.matches_key(record.key())
             && record.level.number() <= self.level_max()
-            && self.search.target.as_ref().is_none_or(under)
-            && (self.phrase.is_empty() || self.phrase.is_in(&as_shown(record)))
+            && self.search.target.as_ref().is_none_or(is_under)
+            && (self.phrase.is_empty() || self.phrase.is_in(&display_text(record)))
             && self
                 .regex
                 .as_ref()
-                .is_none_or(|regex| says(&|said| regex.is_match(said)))
+                .is_none_or(|regex| any_text_matches(&|text| regex.is_match(text)))
     }
 }
 
@@ -163,6 +167,7 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
         .configure(config)
         .syntax(syntax)
         .build(regex);
+
     built.map_err(|error| {
         let reason = error
             .syntax_error()
@@ -181,8 +186,8 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
 
 /// A line as the console and `ringfort logs` show it, so that a part which was copied from there
 /// matches.
-fn as_shown(record: &Record) -> String {
-    let fields_but = |hidden: &[&str]| -> String {
+fn display_text(record: &Record) -> String {
+    let fields_except = |hidden: &[&str]| -> String {
         let shown = record
             .fields
             .iter()
@@ -191,10 +196,11 @@ fn as_shown(record: &Record) -> String {
             .map(|(name, value)| format!(" {name}={value}"))
             .collect()
     };
-    let fields = fields_but(&[]);
+
+    let fields = fields_except(&[]);
     let spans = record.spans.join(" › ");
     let console = match (record.fields.get("by"), record.fields.get("what")) {
-        (Some(by), Some(what)) => format!("{by}: {what}{}", fields_but(&["by", "what"])),
+        (Some(by), Some(what)) => format!("{by}: {what}{}", fields_except(&["by", "what"])),
         _ => format!("{spans} ·{fields}"),
     };
     format!(
@@ -203,9 +209,9 @@ fn as_shown(record: &Record) -> String {
     )
 }
 
-/// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change
-/// a word.
-fn written_word(text: &str) -> Result<Option<meta::Regex>, SearchError> {
+/// Builds a search for the longest ASCII word of a text, in any letter case. It works on encoded
+/// lines, because JSON escaping does not change such a word.
+fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
     let words = text
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty());
@@ -215,8 +221,9 @@ fn written_word(text: &str) -> Result<Option<meta::Regex>, SearchError> {
         .transpose()
 }
 
-/// Searches for the prefix of every match, if JSON escaping cannot have changed it.
-fn written_regex(regex: &str) -> Option<Prefilter> {
+/// Builds a search for the prefix that every match of `regex` has. Returns `None` if JSON escaping
+/// could have changed that prefix.
+fn regex_prefilter(regex: &str) -> Option<Prefilter> {
     let mut after_backslash = false;
     for c in regex.chars() {
         let plain = match (after_backslash, c) {
@@ -229,6 +236,7 @@ fn written_regex(regex: &str) -> Option<Prefilter> {
         }
         after_backslash = !after_backslash && c == '\\';
     }
+
     let hir = syntax::parse_with(
         regex,
         &syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX),

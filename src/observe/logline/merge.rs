@@ -7,9 +7,9 @@ use ringfort_base::sort;
 use ringfort_proto::diagnostics::search::{Direction, Key};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// One node's response.
+/// The records that the search of one node has found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct NodeRecords {
     pub records: Vec<Record>,
     /// How far the search got, if it ended early.
     pub reached: Option<Stamp>,
@@ -17,21 +17,24 @@ pub struct Part {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
-    /// The earliest first, whatever the direction.
+    /// The records, the earliest first in either direction.
     pub records: Vec<Record>,
     /// The cursor for the next page; `None` at the end.
     pub next: Option<Key>,
 }
 
-pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged {
+pub fn merge(parts: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> Merged {
+    // The page is complete only up to the point that all nodes have searched.
     let stops = parts.iter().filter_map(|part| part.reached);
     let horizon = match direction {
         Direction::Forward => stops.min(),
         Direction::Backward => stops.max(),
     };
+
     let mut records: Vec<Record> = parts.into_iter().flat_map(|part| part.records).collect();
     sort::by_key(&mut records, Record::key);
     records.dedup_by_key(|record| record.key());
+
     let mut next = None;
     if let Some(horizon) = horizon {
         match direction {
@@ -47,16 +50,18 @@ pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged
             Direction::Backward => Key::at(horizon),
         });
     }
+
     if records.len() > lines_max {
-        let too_many = records.len() - lines_max;
+        let excess = records.len() - lines_max;
         match direction {
             Direction::Forward => records.truncate(lines_max),
-            Direction::Backward => drop(records.drain(..too_many)),
+            Direction::Backward => drop(records.drain(..excess)),
         }
         next = match direction {
             Direction::Forward => records.last().map(Record::key),
             Direction::Backward => records.first().map(Record::key),
         };
     }
+
     Merged { records, next }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::logline::filter::Filter;
-use crate::logline::merge::Part;
+use crate::logline::merge::NodeRecords;
 use crate::logline::{Record, head, merge, path_mark, target_marks, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_LINE_BYTES_MAX;
@@ -81,7 +81,7 @@ fn what_is_no_line_is_none() {
 }
 
 #[test]
-fn whatever_is_said_fits_a_line() {
+fn any_record_fits_into_a_line() {
     for byte in ["x", "\u{1}", "\"", "é", "\n"] {
         let mut long = record(1, 1, 1);
         long.message = byte.repeat(1024 * 1024);
@@ -107,20 +107,20 @@ fn whatever_is_said_fits_a_line() {
 
 #[test]
 fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
-    let mut here = Stamp::default();
-    let mut there = Stamp::default();
-    here = here.next(5000);
-    // The other clock is a second behind; still what it says afterwards is later.
-    there = there.hear(here, 4000).next(4000);
-    assert!(there > here && there.ms() == 5000);
-    assert!(there.next(4000) > there);
-    assert_eq!(there.next(9000).ms(), 9000);
+    let mut local = Stamp::default();
+    let mut remote = Stamp::default();
+    local = local.next(5000);
+    // The other clock is a second behind, but its later stamps still sort after the local one.
+    remote = remote.hear(local, 4000).next(4000);
+    assert!(remote > local && remote.ms() == 5000);
+    assert!(remote.next(4000) > remote);
+    assert_eq!(remote.next(9000).ms(), 9000);
     assert_eq!(
-        there.hear(Stamp::of_ms(64_001), 4000),
-        there,
+        remote.hear(Stamp::of_ms(64_001), 4000),
+        remote,
         "more than a minute ahead"
     );
-    assert_eq!(there.hear(Stamp::of_ms(64_000), 4000).ms(), 64_000);
+    assert_eq!(remote.hear(Stamp::of_ms(64_000), 4000).ms(), 64_000);
     assert_eq!(Stamp(u64::MAX).next(5), Stamp(u64::MAX));
 }
 
@@ -152,11 +152,11 @@ fn what_would_steer_a_terminal_is_shown_as_text() {
     assert!(line.ends_with("\\u{1b}[31m groups=12"), "{line}");
 }
 
-fn fits(search: LineSearch, record: &Record) -> bool {
+fn matches(search: LineSearch, record: &Record) -> bool {
     let filter = Filter::new(search, None, None).unwrap();
     let line = record.encode();
-    let found = filter.fits(&line);
-    assert_eq!(found, filter.fits_record(record));
+    let found = filter.matches(&line);
+    assert_eq!(found, filter.matches_record(record));
     assert!(
         !found || filter.may_be_in(&line),
         "a block with it would be passed over"
@@ -198,7 +198,7 @@ fn each_part_of_a_search_decides() {
         target("ringfort::store::journal"),
         LineSearch::default(),
     ] {
-        assert!(fits(found.clone(), &one), "{found:?}");
+        assert!(matches(found.clone(), &one), "{found:?}");
     }
     for other in [
         text("journals"),
@@ -209,16 +209,16 @@ fn each_part_of_a_search_decides() {
         target("store"),
         target("ringfort::store::journal::x"),
     ] {
-        assert!(!fits(other.clone(), &one), "{other:?}");
+        assert!(!matches(other.clone(), &one), "{other:?}");
     }
     let level = |level| LineSearch {
         level: Some(level),
         ..LineSearch::default()
     };
     assert!(
-        fits(level(Level::Info), &one)
-            && fits(level(Level::Trace), &one)
-            && !fits(level(Level::Warn), &one)
+        matches(level(Level::Info), &one)
+            && matches(level(Level::Trace), &one)
+            && !matches(level(Level::Warn), &one)
     );
     let time = |since_ms, until_ms| LineSearch {
         since_ms: Some(since_ms),
@@ -226,7 +226,9 @@ fn each_part_of_a_search_decides() {
         ..LineSearch::default()
     };
     assert!(
-        fits(time(5000, 5000), &one) && !fits(time(5001, 9000), &one) && !fits(time(0, 4999), &one)
+        matches(time(5000, 5000), &one)
+            && !matches(time(5001, 9000), &one)
+            && !matches(time(0, 4999), &one)
     );
 }
 
@@ -249,12 +251,15 @@ fn an_expression_that_costs_too_much_is_refused_and_none_takes_for_ever() {
         &"(".repeat(200),
         &"x".repeat(300),
     ] {
-        let says = new(bad).unwrap_err().to_string();
-        assert!(!says.contains('\n') && says.contains('`'), "{says}");
+        let message = new(bad).unwrap_err().to_string();
+        assert!(
+            !message.contains('\n') && message.contains('`'),
+            "{message}"
+        );
     }
     let mut long = record(1, 1, 1);
     long.message = "a".repeat(10_000);
-    assert!(!new("(a*)*(a*)*b$").unwrap().fits_record(&long));
+    assert!(!new("(a*)*(a*)*b$").unwrap().matches_record(&long));
 }
 
 #[test]
@@ -272,8 +277,12 @@ fn pages_of_several_nodes_become_one_in_causal_order_and_none_is_left_out() {
             records.reverse();
         }
         records.truncate(limit);
-        let reached = records.last().map(|last| last.stamp).filter(|_| more);
-        Part { records, reached }
+        let reached = if more {
+            records.last().map(|last| last.stamp)
+        } else {
+            None
+        };
+        NodeRecords { records, reached }
     };
     for (direction, limit) in [
         (Direction::Forward, 7),

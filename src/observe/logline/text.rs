@@ -1,5 +1,5 @@
 //! Makes untrusted text safe to display. It escapes characters that control a terminal, reorder a
-//! line or are invisible. It truncates long text and says so.
+//! line or are invisible. It truncates long text and appends a note about that.
 
 use std::fmt::Write;
 
@@ -12,11 +12,12 @@ pub fn cut(text: &mut String, bytes_max: usize) {
     if text.len() <= bytes_max {
         return;
     }
-    let word = format!("… ({} bytes in all)", text.len());
-    let end = text.floor_char_boundary(bytes_max.saturating_sub(word.len()));
+
+    let note = format!("… ({} bytes in all)", text.len());
+    let end = text.floor_char_boundary(bytes_max.saturating_sub(note.len()));
     text.truncate(end);
-    if word.len() <= bytes_max {
-        text.push_str(&word);
+    if note.len() <= bytes_max {
+        text.push_str(&note);
     }
 }
 
@@ -26,7 +27,7 @@ pub fn is_harmless(c: char) -> bool {
     !c.is_control() && !reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
-/// Shows invalid UTF-8 as `\xff`.
+/// Decodes bytes as UTF-8, and shows each invalid byte in the form `\xff`.
 pub fn from_bytes(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -69,10 +70,10 @@ pub fn plain_record(mut record: Record) -> Record {
     }
 }
 
-/// Escapes line feeds and tabs too.
+/// Like [`plain`], but also escapes line feeds and tabs.
 pub fn one_line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
-    push(&mut shown, text, false);
+    push_escaped(&mut shown, text, false);
     shown
 }
 
@@ -80,11 +81,11 @@ pub fn one_line(text: &str) -> String {
 /// record.
 pub fn lines(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
-    push(&mut shown, text, true);
+    push_escaped(&mut shown, text, true);
     shown
 }
 
-fn push(shown: &mut String, text: &str, keep_lines: bool) {
+fn push_escaped(shown: &mut String, text: &str, keep_lines: bool) {
     for c in text.chars() {
         match c {
             '\n' if keep_lines => shown.push_str("\n    "),

@@ -16,30 +16,32 @@ use ringfort_base::sort;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// Symptoms that begin within this time of each other may belong together.
-const TOGETHER_S: u64 = 60;
+const RELATED_WITHIN_S: u64 = 60;
 /// A failure and the failure that it causes are counted at most two steps apart.
 const SAME_ONSET_S: u64 = 2 * STEP_S;
 /// Fewer successes in one step do not show that a fall is over.
 const RECOVERY_CALLS_MIN: f64 = 10.0;
 
+/// A group of symptoms that probably have one cause.
 #[derive(Debug, Clone)]
 pub struct Cause {
+    /// The symptom that is closest to the cause.
     pub lead: Trend,
-    /// What follows from the lead, the nearest effect first.
+    /// The symptoms that follow from the lead, the nearest effect first.
     pub effects: Vec<Trend>,
-    /// What changed at about the same time in related components.
+    /// The symptoms that began at about the same time in related components.
     pub beside: Vec<Trend>,
 }
 
-/// The causes, with failures first.
+/// Groups the current symptoms by their cause. Groups with failures come first.
 pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     let explains = |cause: &Trend, effect: &Trend| explains(traffic, dependencies, cause, effect);
     let mut symptoms = symptoms(traffic, &explains);
 
     let mut causes: Vec<Cause> = Vec::new();
     while !symptoms.is_empty() {
-        // Descend from the most informative symptom. A worker may put into its own queue, so there
-        // can be a cycle.
+        // Start at the most informative symptom and follow its causes. Each is removed from
+        // `symptoms`, because there can be a cycle: a worker may put jobs into its own queue.
         let mut chain = vec![symptoms.remove(0)];
         while let Some(at) = chain
             .first()
@@ -47,9 +49,11 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
         {
             chain.insert(0, symptoms.remove(at));
         }
+
+        // Add every symptom that a member of the chain explains.
         while let Some(at) = symptoms
             .iter()
-            .position(|it| chain.iter().any(|known| explains(known, it)))
+            .position(|symptom| chain.iter().any(|known| explains(known, symptom)))
         {
             chain.push(symptoms.remove(at));
         }
@@ -61,6 +65,7 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
         });
     }
 
+    // Merge the chains that are related although neither explains the other.
     let mut groups = Vec::new();
     while !causes.is_empty() {
         let mut group = causes.remove(0);
@@ -75,33 +80,39 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     groups
 }
 
-/// Of the symptoms that could explain `effect`, the one that began nearest to it, and then has the
-/// most similar count.
+/// The index of the symptom that explains `effect` best. A fault is preferred, then the nearest
+/// onset, and then the most similar count.
 fn closest_cause(
     traffic: &Traffic,
     symptoms: &[Trend],
     effect: &Trend,
     explains: &dyn Fn(&Trend, &Trend) -> bool,
 ) -> Option<usize> {
-    let count = |trend: &Trend| traffic.total(&|it| *it == trend.series, TOGETHER_S).calls;
-    let distance = |it: &Trend| {
+    let count = |trend: &Trend| {
+        traffic
+            .total(&|series| *series == trend.series, RELATED_WITHIN_S)
+            .calls
+    };
+    let distance = |symptom: &Trend| {
         (
-            it.age_s.abs_diff(effect.age_s) / SAME_ONSET_S,
-            (count(it) - count(effect)).abs(),
+            symptom.age_s.abs_diff(effect.age_s) / SAME_ONSET_S,
+            (count(symptom) - count(effect)).abs(),
         )
     };
 
     let candidates = symptoms
         .iter()
         .enumerate()
-        .filter(|(_, it)| explains(it, effect));
-    // A fault says more than a change of rate in the same place.
-    let ranked = candidates.map(|(at, it)| (at, !it.is_fault(), distance(it)));
-    let closest = ranked.min_by(|(_, is_rate, one), (_, other_is_rate, other)| {
-        (is_rate, one.0)
-            .cmp(&(other_is_rate, other.0))
-            .then(one.1.total_cmp(&other.1))
-    });
+        .filter(|(_, symptom)| explains(symptom, effect));
+    // A fault is stronger evidence than a change of rate.
+    let ranked = candidates.map(|(at, symptom)| (at, !symptom.is_fault(), distance(symptom)));
+    let closest = ranked.min_by(
+        |(_, is_rate_change, one), (_, other_is_rate_change, other)| {
+            (is_rate_change, one.0)
+                .cmp(&(other_is_rate_change, other.0))
+                .then(one.1.total_cmp(&other.1))
+        },
+    );
     closest.map(|(at, ..)| at)
 }
 
@@ -110,62 +121,69 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
         certain: mut symptoms,
         mut possible,
     } = faults::find(traffic);
-    sort::by_key(&mut symptoms, |it| {
+    sort::by_key(&mut symptoms, |symptom| {
         (
-            it.change != FAILS,
-            !it.series.is_request(),
-            std::cmp::Reverse(it.age_s),
+            symptom.change != FAILS,
+            !symptom.series.is_request(),
+            std::cmp::Reverse(symptom.age_s),
         )
     });
 
-    // A failure already says that failures have risen and successes have fallen.
+    // Drop the trends that a failure already implies (more failures, fewer successes), and those
+    // that are over.
     let mut trends = trends::find(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms
             .iter()
-            .any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
+            .any(|symptom| symptom.change == FAILS && symptom.series.is_sibling_of(&trend.series));
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
+
     // A change in the requests comes before the work that they cause.
-    sort::by_key(&mut trends, |it| {
+    sort::by_key(&mut trends, |symptom| {
         (
-            it.series.meaning(),
-            !it.is_fall(),
-            it.series.stage(),
-            !it.series.is_request(),
+            symptom.series.meaning(),
+            !symptom.is_fall(),
+            symptom.series.stage(),
+            !symptom.series.is_request(),
         )
     });
-    possible
-        .retain(|it| it.change == SLOWED || trends.iter().all(|trend| trend.series != it.series));
+
+    possible.retain(|symptom| {
+        symptom.change == SLOWED || trends.iter().all(|trend| trend.series != symptom.series)
+    });
     symptoms.extend(trends);
 
     while let Some(at) = possible
         .iter()
-        .position(|it| symptoms.iter().any(|effect| explains(it, effect)))
+        .position(|symptom| symptoms.iter().any(|effect| explains(symptom, effect)))
     {
         symptoms.push(possible.remove(at));
     }
     symptoms
 }
 
-/// The comparison of rates lags, and would report an outage for another minute after its end.
+/// Whether a trend has ended. The comparison of rates lags, and would report an outage for another
+/// minute after its end.
 fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
     if trend.series.is_failure() {
         return faults::has_ended(traffic, &trend.series);
     }
 
-    let [latest, since_onset] =
-        [STEP_S, trend.age_s].map(|span_s| traffic.total(&|it| *it == trend.series, span_s));
+    let [latest, since_onset] = [STEP_S, trend.age_s]
+        .map(|span_s| traffic.total(&|series| *series == trend.series, span_s));
     trend.is_fall()
         && latest.calls >= RECOVERY_CALLS_MIN
         && latest.calls_per_s() > 3.0 * since_onset.calls_per_s()
 }
 
+/// Whether `cause` can have led to `effect`, given their onsets and the dependencies between their
+/// components.
 fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effect: &Trend) -> bool {
     let Some((used, user)) = cause.series.component().zip(effect.series.component()) else {
         return false;
     };
-    let is_in_time = cause.age_s + cause.uncertainty_s + TOGETHER_S >= effect.age_s;
+    let is_in_time = cause.age_s + cause.uncertainty_s + RELATED_WITHIN_S >= effect.age_s;
     let is_backlog = effect.series.meaning() == Meaning::Backlog;
     if !is_in_time || !(effect.is_bad() || is_backlog) {
         return false;
@@ -180,22 +198,24 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
 
     // Keys go missing some time after the export that renews them has begun to fail, and not the
     // other way round.
-    let is_miss = |it: &Trend| it.series.meaning() == Meaning::Missed;
-    if is_miss(effect) && dependencies.fillers_of(&user).any(|it| *it == used) {
+    let is_miss = |trend: &Trend| trend.series.meaning() == Meaning::Missed;
+    if is_miss(effect) && dependencies.fillers_of(&user).any(|export| *export == used) {
         return cause.change == FAILS;
     }
-    if is_miss(cause) && dependencies.fillers_of(&used).any(|it| *it == user) {
+    if is_miss(cause) && dependencies.fillers_of(&used).any(|export| *export == user) {
         return false;
     }
 
     // A removed bucket has no name in its series.
-    let is_used =
-        |it: &Resource| it.kind == used.kind && (it.name == used.name || used.name.is_empty());
-    let is_edge = match used.kind {
+    let is_used = |resource: &Resource| {
+        resource.kind == used.kind && (resource.name == used.name || used.name.is_empty())
+    };
+
+    let can_propagate = match used.kind {
         // Only the jobs of a queue depend on its worker, and its puts do not.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
-        // What other callers get from a bucket says nothing about the app.
+        // The results of other callers do not affect the app, so only its own requests count.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
             cause.series.is_nested()
         }
@@ -211,47 +231,46 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     };
 
     // The caller went on working after its dependency had begun to fail, so it can do without it.
-    let worked_s = effect.age_s + effect.uncertainty_s;
-    if cause.change == FAILS && effect.change == FAILS && cause.age_s > worked_s + SAME_ONSET_S {
+    let last_good_s = effect.age_s + effect.uncertainty_s;
+    if cause.change == FAILS && effect.change == FAILS && cause.age_s > last_good_s + SAME_ONSET_S {
+        return false;
+    }
+
+    // A refused token never reaches the handler, so no dependency explains it.
+    if !can_propagate || effect.is_about_access() {
         return false;
     }
 
     // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on
     // what it uses.
     let handler = ResourceKind::Export.named(HANDLER);
-    let through_handler = (user == Resource::APP)
-        .then(|| dependencies.used_by(&handler))
-        .into_iter()
-        .flatten();
+    let is_dependency = dependencies.used_by(&user).any(is_used)
+        || (user == Resource::APP && dependencies.used_by(&handler).any(is_used));
 
-    // A refused token never reaches the handler. A backlog builds up over time, but a call fails
-    // with its dependency.
-    is_edge
-        && !effect.is_about_access()
-        && dependencies
-            .used_by(&user)
-            .chain(through_handler)
-            .any(is_used)
-        && (is_backlog || cause.began_with(effect))
+    // A backlog builds up over time, but a call fails together with its dependency.
+    is_dependency && (is_backlog || cause.began_with(effect))
 }
 
 fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -> bool {
-    let is_of_workers =
+    let is_worker_failure =
         cause.series.activity != JOB_PUTS && cause.series.meaning() == Meaning::Failed;
     let workers_have_left = || {
         [JOB_TAKES, "pulls"].contains(&cause.series.activity.as_str())
             && cause.change == "stopped"
             && traffic
-                .total(&|it| it.has_same_object(&cause.series), TOGETHER_S)
+                .total(
+                    &|series| series.has_same_object(&cause.series),
+                    RELATED_WITHIN_S,
+                )
                 .calls
                 == 0.0
     };
 
     match (effect.series.meaning(), effect.series.result.as_str()) {
-        (Meaning::Backlog, _) => is_of_workers || workers_have_left(),
-        (_, "group_full") => is_of_workers || cause.series.meaning() == Meaning::Backlog,
+        (Meaning::Backlog, _) => is_worker_failure || workers_have_left(),
+        (_, "group_full") => is_worker_failure || cause.series.meaning() == Meaning::Backlog,
         (_, "repeated") => {
-            is_of_workers && (cause.series.activity == JOB_TRIES || cause.series.is_refusal())
+            is_worker_failure && (cause.series.activity == JOB_TRIES || cause.series.is_refusal())
         }
         _ => false,
     }
@@ -284,9 +303,9 @@ impl Cause {
     pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
-        let is_of_setup = series.result == "server_unavailable"
+        let is_setup_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
-        if series.kind == SERVER && is_of_setup {
+        if series.kind == SERVER && is_setup_error {
             // The app's code sees neither the address nor the secret.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_bad() && !self.lead.is_about_access() {
@@ -294,7 +313,7 @@ impl Cause {
                 series
                     .component()
                     .iter()
-                    .flat_map(|it| dependencies.reachable_from(it)),
+                    .flat_map(|resource| dependencies.reachable_from(resource)),
             );
         }
 
@@ -305,21 +324,24 @@ impl Cause {
         }
 
         // Keys go missing when the task that renews them no longer runs.
-        if let Some(bucket) = series
-            .component()
-            .filter(|_| series.meaning() == Meaning::Missed)
+        if let Some(bucket) = series.component()
+            && series.meaning() == Meaning::Missed
         {
             let users = dependencies
                 .users_of(&bucket)
                 .flat_map(|export| dependencies.users_of(export));
-            suspects.extend(users.filter(|it| it.kind == ResourceKind::Task).cloned());
+            suspects.extend(
+                users
+                    .filter(|resource| resource.kind == ResourceKind::Task)
+                    .cloned(),
+            );
         }
 
         // A server that rejects the content of a job's request may get it from the export that has
         // put the job.
-        if let Some(server) = series
-            .component()
-            .filter(|_| series.kind == SERVER && ["400", "422"].contains(&&*series.detail))
+        if let Some(server) = series.component()
+            && series.kind == SERVER
+            && ["400", "422"].contains(&series.detail.as_str())
         {
             let queues = dependencies
                 .users_of(&server)
@@ -328,7 +350,7 @@ impl Cause {
             let inputs = producers.flat_map(|producer| dependencies.used_by(producer));
             suspects.extend(
                 inputs
-                    .filter(|it| it.kind == ResourceKind::Document)
+                    .filter(|resource| resource.kind == ResourceKind::Document)
                     .cloned(),
             );
         }
@@ -341,7 +363,9 @@ impl Cause {
                 .iter()
                 .filter_map(|effect| effect.series.component());
             let used = users.flat_map(|user| dependencies.reachable_from(&user));
-            suspects.extend(used.filter(|it| ResourceKind::parse(&series.kind) == Some(it.kind)));
+            suspects.extend(
+                used.filter(|resource| ResourceKind::parse(&series.kind) == Some(resource.kind)),
+            );
         }
 
         // Among changes of rate, the lead need not be the origin. A fall at a later stage is only
@@ -350,7 +374,7 @@ impl Cause {
             let origins = self
                 .beside
                 .iter()
-                .filter(|it| !it.is_fall() || it.series.stage() <= series.stage());
+                .filter(|trend| !trend.is_fall() || trend.series.stage() <= series.stage());
             suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
         }
         suspects.into_iter().collect()
@@ -371,7 +395,7 @@ impl Cause {
         // nothing links to them.
         let fails_requests = self
             .symptoms()
-            .any(|it| it.change == FAILS && it.series.is_request());
+            .any(|trend| trend.change == FAILS && trend.series.is_request());
         // Background work also falls when an earlier stage changes without failing.
         let is_downstream = own.stage() < theirs.stage() && theirs.stage() >= 2;
         if (fails_requests || is_downstream)
@@ -381,19 +405,22 @@ impl Cause {
             return true;
         }
 
-        let is_of_app = |it: &Trend| {
-            it.series
+        let is_part_of_app = |trend: &Trend| {
+            trend
+                .series
                 .component()
-                .is_some_and(|it| dependencies.contains(&it))
+                .is_some_and(|component| dependencies.contains(&component))
         };
-        let is_near = |one: &Trend, other: &Trend| {
-            one.resources.iter().any(|it| other.resources.contains(it))
-                || (is_of_app(one) && is_of_app(other))
+        let are_related = |one: &Trend, other: &Trend| {
+            one.resources
+                .iter()
+                .any(|resource| other.resources.contains(resource))
+                || (is_part_of_app(one) && is_part_of_app(other))
         };
         self.symptoms().any(|own| {
             other
                 .symptoms()
-                .any(|theirs| own.began_with(theirs) && is_near(own, theirs))
+                .any(|theirs| own.began_with(theirs) && are_related(own, theirs))
         })
     }
 }
@@ -403,7 +430,7 @@ impl Trend {
         [FAILS, SLOWED].contains(&self.change)
     }
 
-    /// Whether callers do not get what they came for, or get it late.
+    /// Whether the trend means that requests fail, find nothing or are slow.
     fn is_bad(&self) -> bool {
         self.is_fault() || matches!(self.series.meaning(), Meaning::Failed | Meaning::Missed)
     }
@@ -421,7 +448,7 @@ impl Trend {
 
     /// Whether the periods in which the two may have begun are close together.
     pub fn began_with(&self, other: &Self) -> bool {
-        let earliest_s = |it: &Self| it.age_s + it.uncertainty_s.max(TOGETHER_S);
+        let earliest_s = |trend: &Self| trend.age_s + trend.uncertainty_s.max(RELATED_WITHIN_S);
         self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)
     }
 }

@@ -1,5 +1,6 @@
-//! Which component of a site uses which: the app its handler, an export its servers, objects,
-//! buckets and documents, and a queue, task or sink its export. Nodes exchange this as JSON.
+//! Records which component of a site uses which. The app uses its handler; an export uses its
+//! servers, objects, buckets and documents; and a queue, task or sink uses its export. Nodes
+//! exchange this graph as JSON.
 
 use std::collections::BTreeSet;
 
@@ -36,9 +37,9 @@ pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
-    /// How often it has occurred without a long pause.
+    /// How often the error has occurred without a long pause.
     pub count: u64,
-    /// The time since it last occurred.
+    /// The seconds since the error last occurred.
     pub age_s: u64,
 }
 
@@ -55,9 +56,11 @@ impl Dependencies {
             merged.uses.extend(uses);
             merged.fills.extend(fills);
             merged.obstacles.extend(obstacles);
+
             for error in errors {
-                let is_same = |it: &&mut RecentError| {
-                    it.reason == error.reason && it.resources.first() == error.resources.first()
+                let is_same = |known: &&mut RecentError| {
+                    known.reason == error.reason
+                        && known.resources.first() == error.resources.first()
                 };
                 match merged.errors.iter_mut().find(is_same) {
                     Some(known) => {
@@ -74,21 +77,22 @@ impl Dependencies {
     pub fn used_by<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.uses
             .iter()
-            .filter(move |(it, _)| it == user)
+            .filter(move |(component, _)| component == user)
             .map(|(_, used)| used)
     }
 
     pub fn users_of<'d>(&'d self, used: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.uses
             .iter()
-            .filter(move |(_, it)| it == used)
+            .filter(move |(_, component)| component == used)
             .map(|(user, _)| user)
     }
 
+    /// The exports that write to `bucket` without reading it.
     pub fn fillers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.fills
             .iter()
-            .filter(move |(_, it)| it == bucket)
+            .filter(move |(_, filled)| filled == bucket)
             .map(|(export, _)| export)
     }
 

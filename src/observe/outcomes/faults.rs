@@ -14,18 +14,21 @@ pub const SLOWED: &str = "slowed";
 
 /// A lower share of failures is left to the comparison of rates.
 const FAILED_SHARE_MIN: f64 = 0.05;
-/// A job has several tries because some fail, so a steady part of them may.
+/// The higher threshold for tries of jobs. Jobs are retried because some tries fail, so a steady
+/// share of failures is normal.
 const FAILED_TRIES_SHARE_MIN: f64 = 0.25;
-/// Fewer failures count only if they follow each other in separate steps, as with a rare task.
+/// Fewer failures count only if most calls fail in several separate steps, as with a task that runs
+/// seldom.
 const FAILURES_MIN: f64 = 5.0;
-/// A component works once it has succeeded so often that this many failures would have been
-/// expected.
+/// A fault has ended once the component has succeeded so often that this many failures would have
+/// been expected.
 const EXPECTED_FAILURES: f64 = 4.0;
 /// A fault is over when calls pause for this long, and for three times their usual interval.
 const PAUSE_S_MAX: u64 = 60;
-/// Requests no longer fail after this pause, however rare they are.
+/// A fault of requests is over after this pause, however rare the requests are.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
-/// Without an earlier success, nothing says when a fault began. Older changes are then no evidence.
+/// The uncertainty of an onset if no earlier success shows when the fault began. Changes that are
+/// older than this are then not taken as its cause.
 const UNKNOWN_ONSET_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
@@ -33,7 +36,7 @@ const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
 const SLOWDOWN_MS_MIN: f64 = 300.0;
 /// A slowdown must last longer than an election or a compaction.
 const SLOWDOWN_S_MIN: u64 = 50;
-/// The slow steps that make a slowdown. The baseline has at most ten times as many.
+/// The fewest slow steps that make a certain slowdown. The baseline has at most ten times as many.
 const SLOW_STEPS_MIN: usize = 3;
 /// A call that has always taken this long may explain why its callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
@@ -47,11 +50,11 @@ pub struct Faults {
 }
 
 /// A run of bad periods that has not ended.
-struct Run {
+struct FaultRun {
     total: Period,
-    /// The number of periods in which it showed.
+    /// The number of periods in which the fault showed.
     steps: usize,
-    /// When the first of them began.
+    /// How long ago the first of these periods began.
     age_s: u64,
     /// How much earlier the component was last seen to work.
     uncertainty_s: u64,
@@ -73,20 +76,25 @@ pub fn find(traffic: &Traffic) -> Faults {
             .extend(failure(traffic, siblings, &Series::is_failure));
 
         if first.is_nested() || first.kind == SERVER {
-            let is_unwanted = |it: &Series| {
-                !it.is_failure() && matches!(it.meaning(), Meaning::Failed | Meaning::Missed)
+            let is_routine_failure = |series: &Series| {
+                !series.is_failure()
+                    && matches!(series.meaning(), Meaning::Failed | Meaning::Missed)
             };
             faults
                 .possible
-                .extend(failure(traffic, siblings, &is_unwanted));
+                .extend(failure(traffic, siblings, &is_routine_failure));
         }
 
-        // The time of other requests depends on their size, or includes a wait.
+        // The duration of other requests depends on their size or includes a wait, so it is not
+        // checked.
         let is_timed = [EXPORT, SERVER].contains(&first.kind.as_str())
             || first.is_nested()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
                 .contains(&first.activity.as_str());
-        match is_timed.then(|| slowdown(traffic, first)).flatten() {
+        if !is_timed {
+            continue;
+        }
+        match slowdown(traffic, first) {
             Some((trend, true)) => faults.certain.push(trend),
             Some((trend, false)) => faults.possible.push(trend),
             None => {}
@@ -95,13 +103,15 @@ pub fn find(traffic: &Traffic) -> Faults {
     faults
 }
 
+/// Finds an ongoing fault among `siblings`, which count the same calls by result. `is_bad` selects
+/// the results that count as failures.
 fn failure(
     traffic: &Traffic,
     siblings: &[&Series],
     is_bad: &dyn Fn(&Series) -> bool,
 ) -> Option<Trend> {
     let first = siblings.iter().find(|series| is_bad(series))?;
-    let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(first), is_bad);
+    let mut periods = traffic.periods_with_failures(&|other| other.is_sibling_of(first), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
     // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long
@@ -113,8 +123,10 @@ fn failure(
         periods.truncate(burst.len());
     }
 
-    let run = failing_run(&periods)
-        .filter(|run| !first.is_request() || run.total.age_s <= REQUEST_PAUSE_S_MAX)?;
+    let run = failing_run(&periods)?;
+    if first.is_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
+        return None;
+    }
     if first.activity == JOB_TRIES && run.total.failed_share() < FAILED_TRIES_SHARE_MIN {
         return None;
     }
@@ -132,11 +144,11 @@ fn failure(
     // began.
     let latest_s = periods
         .iter()
-        .filter(|it| it.failures > 0.0)
+        .filter(|period| period.failures > 0.0)
         .take(2)
         .last()?
         .began_s();
-    let count = |series: &Series, span_s| traffic.total(&|it| it == series, span_s).calls;
+    let count = |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
     let bad = siblings.iter().filter(|series| is_bad(series));
     let series =
         bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
@@ -164,8 +176,10 @@ fn failure(
 
 /// Whether a series of failures is over.
 pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
-    let mut periods =
-        traffic.periods_with_failures(&|it| it.is_sibling_of(series), &|it| it == series);
+    let mut periods = traffic
+        .periods_with_failures(&|other| other.is_sibling_of(series), &|other| {
+            other == series
+        });
     periods.retain(|period| period.calls > 0.0);
     let Some(last) = periods.iter().position(|period| period.failures > 0.0) else {
         return true;
@@ -186,12 +200,13 @@ pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
         .take(6)
         .filter(|period| period.failures > 0.0)
         .count() as u64;
+
     let has_paused = since.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
     expected >= EXPECTED_FAILURES || has_paused
 }
 
-/// `periods` are those with calls, newest first.
-fn failing_run(periods: &[Period]) -> Option<Run> {
+/// Finds the run of failures that is still going on. `periods` are those with calls, newest first.
+fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let failing = || {
         periods
             .iter()
@@ -201,9 +216,9 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
     let (last, _) = failing().next()?;
     let (third_last, _) = failing().take(3).last()?;
 
-    // Judge successes by the share of the latest failures. Neither an older burst nor the successes
-    // since the last failure may dilute that share, or a fault that is over would seem to go on at
-    // a lower rate.
+    // Weigh successes against the share of the latest failures. Neither an older burst nor the
+    // successes since the last failure may dilute that share, or a fault that is over would seem to
+    // go on at a lower rate.
     let latest: Period = periods.get(last..=third_last.min(last + 30))?.iter().sum();
     let newest: Period = periods.iter().skip(last).take(2).sum();
     let share = if newest.failures >= FAILURES_MIN {
@@ -216,22 +231,25 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
     // surplus peaks.
     let mut surplus = 0.0;
     let mut peak = (0.0, None);
-    let mut worked_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;
+    let mut last_good_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;
     for (at, period) in periods.iter().enumerate() {
         surplus += period.failures - period.calls * share / 4.0;
         if surplus > peak.0 {
             peak = (surplus, Some(at));
         } else if peak.0 - surplus >= EXPECTED_FAILURES / 4.0 {
-            worked_s = period.began_s();
+            last_good_s = period.began_s();
             break;
         }
     }
 
     let run = periods.get(..=peak.1?)?;
     let age_s = run.last()?.began_s();
-    // If every call fails now, one success proves that it still worked.
-    if let Some(before) = periods.get(run.len()).filter(|_| share > 0.95) {
-        worked_s = before.began_s();
+    // If nearly every call fails now, the period before the run shows when the component still
+    // worked.
+    if share > 0.95
+        && let Some(before) = periods.get(run.len())
+    {
+        last_good_s = before.began_s();
     }
 
     // In a complete outage, the successes of the first period came before the fault.
@@ -246,19 +264,20 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
         total.calls = total.failures;
     }
 
-    let found = Run {
+    let found = FaultRun {
         total,
         steps: run.iter().filter(|period| period.failures > 0.0).count(),
         age_s,
-        uncertainty_s: worked_s.saturating_sub(age_s),
+        uncertainty_s: last_good_s.saturating_sub(age_s),
     };
     (share.min(found.total.failed_share()) >= FAILED_SHARE_MIN && found.is_ongoing())
         .then_some(found)
 }
 
-/// A rise of the mean duration, and whether it is certain.
+/// Finds a rise of the mean duration. The flag is true if the slowdown is certain, and false if it
+/// may be routine.
 fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
-    let mut periods = traffic.periods(&|it| it.is_sibling_of(series));
+    let mut periods = traffic.periods(&|other| other.is_sibling_of(series));
     periods.retain(|period| period.mean_ms().is_some());
 
     let latest_ms = periods
@@ -268,23 +287,24 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         .mean_ms()?;
     let steps = periods
         .iter()
-        .take_while(|it| it.mean_ms() >= Some(latest_ms / 3.0))
+        .take_while(|period| period.mean_ms() >= Some(latest_ms / 3.0))
         .count();
     let (slow, earlier) = periods.split_at(steps);
     let age_s = slow.last()?.began_s();
+
     // The step before the run may hold its first calls, and a call counts only when it has ended.
     let earlier = earlier
         .get(1..)
         .filter(|rest| !rest.is_empty())
         .unwrap_or(earlier);
-    let worked_s = earlier
+    let last_good_s = earlier
         .first()
         .map_or(age_s + UNKNOWN_ONSET_S, Period::began_s);
-    let run = Run {
+    let run = FaultRun {
         total: slow.iter().sum(),
         steps,
         age_s,
-        uncertainty_s: worked_s.saturating_sub(age_s),
+        uncertainty_s: last_good_s.saturating_sub(age_s),
     };
     if steps < 2 || !run.is_ongoing() {
         return None;
@@ -301,26 +321,29 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         series.subject(),
         duration_text(now_ms)
     );
+
     // Calls that fail at once are no baseline, or each repair would be a slowdown.
     let baseline = earlier
         .iter()
-        .filter(|it| it.failed_share() < FAILED_SHARE_MIN)
+        .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
         .take(10 * SLOW_STEPS_MIN);
     let Some(before_ms) = baseline.sum::<Period>().mean_ms() else {
         return (now_ms >= ALWAYS_SLOW_MS)
             .then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
     };
+
     let is_slow =
         |ms: f64| ms >= SLOWDOWN_FACTOR_MIN * before_ms && ms - before_ms >= SLOWDOWN_MS_MIN;
     if !is_slow(now_ms) || !is_slow(latest_ms) {
         return None;
     }
 
-    // After a day it is the new normal. So is a load that came at this time yesterday too.
+    // A slowdown that has lasted a day counts as normal. So does one that also occurred at this
+    // time yesterday.
     let yesterday = DAY_S - 3600..DAY_S + 3600;
     let is_daily = earlier
         .iter()
-        .any(|it| yesterday.contains(&it.age_s) && it.mean_ms() >= Some(now_ms / 2.0));
+        .any(|period| yesterday.contains(&period.age_s) && period.mean_ms() >= Some(now_ms / 2.0));
     let is_certain = steps >= SLOW_STEPS_MIN
         && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s))
         && !is_daily;
@@ -328,7 +351,7 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     Some((run.to_trend(&series, SLOWED, text), is_certain))
 }
 
-impl Run {
+impl FaultRun {
     fn is_ongoing(&self) -> bool {
         let interval_s = (self.age_s - self.total.age_s) / self.steps.max(1) as u64;
         self.total.age_s <= PAUSE_S_MAX.max(3 * interval_s)

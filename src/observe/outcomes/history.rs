@@ -49,7 +49,7 @@ pub(super) struct Means(pub(super) [Vec<f64>; 3]);
 pub struct Merged {
     step: u64,
     /// 1 for each slot in which any machine was running, otherwise 0.
-    ran: Means,
+    uptime: Means,
     pub(super) series: BTreeMap<Series, Means>,
 }
 
@@ -120,11 +120,14 @@ impl History {
         });
 
         for (series, count) in samples.into_iter().filter(|(_, count)| *count > 0) {
-            let series = match self.find(&series).is_ok() || self.make_room() {
-                true => series,
-                false if series.measure == Measure::Count => Series::overflow(),
-                false => continue,
+            let series = if self.find(&series).is_ok() || self.make_room() {
+                series
+            } else if series.measure == Measure::Count {
+                Series::overflow()
+            } else {
+                continue;
             };
+
             let at = self.find(&series).unwrap_or_else(|at| {
                 self.series.insert(at, (series, 0, Slots::default()));
                 at
@@ -148,11 +151,16 @@ impl History {
         if self.series.len() < SERIES_MAX {
             return true;
         }
+
         let unused = self
             .series
             .iter()
             .position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
-        unused.map(|at| self.series.remove(at)).is_some()
+        let Some(at) = unused else {
+            return false;
+        };
+        self.series.remove(at);
+        true
     }
 
     /// The total of each count, and the latest value of each level.
@@ -190,10 +198,9 @@ impl History {
     /// process.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
-        history
-            .series
-            .iter_mut()
-            .for_each(|(_, total, _)| *total = 0);
+        for (_, total, _) in &mut history.series {
+            *total = 0;
+        }
         Ok(history)
     }
 }
@@ -216,16 +223,17 @@ impl Means {
     pub(super) fn join(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
         for (own, other) in self.0.iter_mut().zip(&other.0) {
             own.resize(own.len().max(other.len()), 0.0);
-            own.iter_mut()
-                .zip(other)
-                .for_each(|(own, other)| *own = combine(*own, *other));
+            for (own, other) in own.iter_mut().zip(other) {
+                *own = combine(*own, *other);
+            }
         }
     }
 
     pub(super) fn sum<'m>(all: impl IntoIterator<Item = &'m Self>) -> Self {
         let mut sum = Self::default();
-        all.into_iter()
-            .for_each(|means| sum.join(means, |one, other| one + other));
+        for means in all {
+            sum.join(means, |one, other| one + other);
+        }
         sum
     }
 }
@@ -238,7 +246,7 @@ impl Merged {
             ..Self::default()
         };
         for History { ran, series, .. } in histories {
-            merged.ran.join(&ran.means(ran), f64::max);
+            merged.uptime.join(&ran.means(ran), f64::max);
             for (series, _, slots) in series {
                 let combine = if series.measure == Measure::ClusterLevel {
                     f64::max
@@ -259,7 +267,7 @@ impl Merged {
     /// are used.
     pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
         let (Some((steps, _)), Some(ran), Some(means)) =
-            (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
+            (TIERS.get(tier), self.uptime.0.get(tier), means.0.get(tier))
         else {
             return Vec::new();
         };
@@ -345,7 +353,7 @@ impl Merged {
 
     /// How long ago the history begins.
     pub fn known_s(&self) -> u64 {
-        self.curve(&self.ran).last().map_or(0, Point::began_s)
+        self.curve(&self.uptime).last().map_or(0, Point::began_s)
     }
 }
 

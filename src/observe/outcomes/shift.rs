@@ -179,7 +179,9 @@ impl ShiftDetector<'_> {
 
             let is_shift = self.is_large(&shift)
                 && self.is_significant(&shift, before)
-                && after.iter().all(|it| direction.has_gap(usual, it.value));
+                && after
+                    .iter()
+                    .all(|point| direction.has_gap(usual, point.value));
             // Leave the first points after the split out of the new mean. They may lie in the
             // transition, and would make a complete stop look like a fall.
             is_shift.then(|| Shift {
@@ -194,7 +196,7 @@ impl ShiftDetector<'_> {
         let points = before.len() as f64;
         let variance = before
             .iter()
-            .map(|it| (it.value - shift.before).powi(2))
+            .map(|point| (point.value - shift.before).powi(2))
             .sum::<f64>()
             / (points - 1.0);
         let exceeds_noise = |variance: f64| {
@@ -207,11 +209,11 @@ impl ShiftDetector<'_> {
         // The G-test compares two rates of independent events. Requests on a timer vary far less,
         // so they get a lower threshold.
         let sides = [(shift.before, shift.before_s), (shift.now, shift.age_s)]
-            .map(|(rate, s)| (rate, (s / STEP_S) as f64));
+            .map(|(rate, span_s)| (rate, (span_s / STEP_S) as f64));
         let [(_, steps_before), (_, steps_after)] = sides;
         let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>()
             / (steps_before + steps_after);
-        let g: f64 = sides
+        let g_statistic: f64 = sides
             .iter()
             .filter(|(rate, _)| *rate > 0.0)
             .map(|(rate, steps)| 2.0 * rate * steps * (rate / pooled).ln())
@@ -220,11 +222,12 @@ impl ShiftDetector<'_> {
         let poisson_variance = shift.before * points / steps_before;
         let is_on_a_timer =
             variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
-        g >= if is_on_a_timer {
+        let threshold = if is_on_a_timer {
             G_TEST_PERIODIC_MIN
         } else {
             G_TEST_MIN
-        } && exceeds_noise(variance - poisson_variance)
+        };
+        g_statistic >= threshold && exceeds_noise(variance - poisson_variance)
     }
 
     fn is_large(&self, shift: &Shift) -> bool {
@@ -281,11 +284,12 @@ impl ShiftDetector<'_> {
             })
     }
 
+    /// Whether the series has made a similar move before, or has only returned to its usual value.
     fn is_ordinary(&self, shift: &Shift) -> bool {
         let minutes = self.points(1, 1);
         let hours = self.points(2, 1);
         let has_yesterday =
-            around(&minutes, DAY_S + shift.age_s).any(|it| shift.resembles_baseline(it));
+            around(&minutes, DAY_S + shift.age_s).any(|point| shift.resembles_baseline(point));
         // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept
         // such weak evidence only if yesterday is not comparable, as on a Monday.
         let slot_s = if has_yesterday {
@@ -323,6 +327,7 @@ impl ShiftDetector<'_> {
                 .get(number * 24 + earlier.start..number * 24 + earlier.end)
                 .map(mean)
         };
+
         let mut days: Vec<f64> = (1..14).filter_map(day).collect();
         days.sort_by(f64::total_cmp);
         let median = *days.get(days.len() / 2)?;
@@ -335,9 +340,9 @@ impl ShiftDetector<'_> {
         let pairs = hours
             .iter()
             .zip(hours.get(WEEK..)?)
-            .filter(|(now, then)| now.value.max(then.value) > before / 2.0);
+            .filter(|(now, week_ago)| now.value.max(week_ago.value) > before / 2.0);
         let (first, _) = pairs
-            .take_while(|(now, then)| direction.has_gap(then.value, now.value))
+            .take_while(|(now, week_ago)| direction.has_gap(week_ago.value, now.value))
             .last()?;
         let now = mean(hours.get(recent)?);
         let shift = Shift {
@@ -392,9 +397,9 @@ impl Shift {
         let from_s = self.age_s + self.uncertainty_s;
         let earlier = points
             .iter()
-            .filter(|it| (from_s..from_s + LEEWAY_S).contains(&it.age_s));
+            .filter(|point| (from_s..from_s + LEEWAY_S).contains(&point.age_s));
         let earlier: Vec<Point> = earlier.copied().collect();
-        let Some(span_s) = earlier.first().map(|it| it.span_s) else {
+        let Some(span_s) = earlier.first().map(|point| point.span_s) else {
             return false;
         };
 
@@ -412,10 +417,10 @@ impl Shift {
     /// Whether the series is back where it has been most of the time, as after an outage or a
     /// burst.
     fn is_back_to_normal(&self, hours: &[Point]) -> bool {
-        let earlier = hours.iter().filter(|it| it.age_s >= self.age_s);
+        let earlier = hours.iter().filter(|point| point.age_s >= self.age_s);
         2 * earlier
             .clone()
-            .filter(|it| (it.value - self.now).abs() < 0.25 * self.now)
+            .filter(|point| (point.value - self.now).abs() < 0.25 * self.now)
             .count()
             > earlier.count()
     }
@@ -423,9 +428,9 @@ impl Shift {
     /// Whether the series made the same move at these times, `day` days ago.
     fn recurs_in(&self, points: &[Point], day: u64, slot_s: u64) -> bool {
         let is_new =
-            |it: &Point| self.progress(it.value) >= 0.45 * visible_share(self.age_s, slot_s);
+            |point: &Point| self.progress(point.value) >= 0.45 * visible_share(self.age_s, slot_s);
         let at_start = || around(points, day * DAY_S + self.age_s);
-        at_start().any(|it| self.resembles_baseline(it))
+        at_start().any(|point| self.resembles_baseline(point))
             && at_start().any(is_new)
             && around(points, day * DAY_S).any(is_new)
     }
@@ -440,7 +445,7 @@ impl Shift {
 fn around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
     points
         .iter()
-        .filter(move |it| it.began_s() + LEEWAY_S > age_s && it.age_s < age_s + LEEWAY_S)
+        .filter(move |point| point.began_s() + LEEWAY_S > age_s && point.age_s < age_s + LEEWAY_S)
 }
 
 /// How much of a change that lasts `lasts_s` shows in the mean of a slot.

@@ -111,7 +111,7 @@ fn a_flood_needs_no_past_and_a_few_failures_are_none() {
 }
 
 #[test]
-fn a_result_that_replaces_another_is_told_with_it_until_it_is_mended() {
+fn a_result_that_replaces_another_is_reported_with_it_until_it_ends() {
     let site = |step| {
         vec![(
             reads(if (HOUR..HOUR + 20 * MINUTE).contains(&step) {
@@ -169,24 +169,27 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_no_findings() {
 #[test]
 fn a_growing_backlog_is_a_finding() {
     let jobs = Series::new("jobs", ("queue", "q"), WAITING, Measure::ClusterLevel);
-    let told = found(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
-    assert_eq!(told, ["Jobs in queue `q` that wait rose from 0 to 140."]);
+    let reported = found(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
+    assert_eq!(
+        reported,
+        ["Jobs in queue `q` that wait rose from 0 to 140."]
+    );
 }
 
 #[test]
 fn a_stop_is_still_found_hours_and_days_later() {
     for later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
-        let told = found(3 * DAY + later, |step| {
+        let reported = found(3 * DAY + later, |step| {
             vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
         });
         assert!(
-            told.len() == 1 && told[0].contains("stopped"),
-            "{later}: {told:?}"
+            reported.len() == 1 && reported[0].contains("stopped"),
+            "{later}: {reported:?}"
         );
     }
     let ends = 8 * DAY + 11 * HOUR;
     for later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
-        let told = found(ends + later, |step| {
+        let reported = found(ends + later, |step| {
             vec![(
                 reads(OK),
                 if step < ends + 4 * HOUR {
@@ -197,8 +200,8 @@ fn a_stop_is_still_found_hours_and_days_later() {
             )]
         });
         assert!(
-            told.len() == 1 && !told[0].contains("rose"),
-            "a shop, {later}: {told:?}"
+            reported.len() == 1 && !reported[0].contains("rose"),
+            "a shop, {later}: {reported:?}"
         );
     }
     let nightly = |step| {
@@ -290,10 +293,10 @@ fn chance_in_small_counts_is_no_finding_and_the_end_of_bursts_is_one() {
             assert_eq!(texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
-    let told = found(22, |step| {
+    let reported = found(22, |step| {
         vec![(reads(OK), if step < 7 { 4 + step % 2 * 16 } else { 0 })]
     });
-    assert!(told[0].contains("have stopped"));
+    assert!(reported[0].contains("have stopped"));
 }
 
 #[test]

@@ -12,8 +12,8 @@ pub struct Traffic {
     pub counts: Merged,
     /// The summed durations of each series, in milliseconds.
     pub times: Merged,
-    /// How far back all machines have recorded durations. One that ran an older release has counts
-    /// without them.
+    /// How far back all machines have recorded durations. A machine that ran an older release has
+    /// counts without durations.
     pub timed_s: u64,
 }
 
@@ -115,7 +115,7 @@ impl Period {
         self.failures / self.span_s.max(1) as f64
     }
 
-    /// From 0 to 1; 0 without calls.
+    /// The share of the calls that failed, from 0 to 1. It is 0 without calls.
     pub fn failed_share(&self) -> f64 {
         if self.calls > 0.0 {
             self.failures / self.calls

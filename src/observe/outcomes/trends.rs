@@ -23,8 +23,8 @@ const MISSES_MIN: f64 = 60.0;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
-    /// `rose`, `began`, `fell`, `stopped`, `floods` for a result that most requests get, `fails` or
-    /// `slowed`.
+    /// The kind of change: `rose`, `began`, `fell`, `stopped`, `fails`, `slowed`, or `floods` for a
+    /// result that most requests get.
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
@@ -38,7 +38,7 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
     let mut trends: Vec<Trend> = merged
         .series
         .iter()
-        .filter_map(|(it, means)| series_trend(merged, it, means))
+        .filter_map(|(series, means)| series_trend(merged, series, means))
         .collect();
     trends.extend(trends_across_callers(merged, &trends));
 
@@ -46,22 +46,22 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
     // new target.
     let fallen: Vec<Series> = trends
         .iter()
-        .filter(|it| it.is_fall())
-        .map(|it| it.series.clone())
+        .filter(|trend| trend.is_fall())
+        .map(|trend| trend.series.clone())
         .collect();
-    trends.retain(|it| {
-        it.change != "began"
-            || it.series.meaning() != Meaning::Served
+    trends.retain(|trend| {
+        trend.change != "began"
+            || trend.series.meaning() != Meaning::Served
             || fallen
                 .iter()
-                .any(|series| series.has_same_object(&it.series))
+                .any(|series| series.has_same_object(&trend.series))
     });
 
-    sort::by_key(&mut trends, |it| {
+    sort::by_key(&mut trends, |trend| {
         (
-            it.series.meaning(),
-            !it.is_fall(),
-            std::cmp::Reverse(it.age_s),
+            trend.series.meaning(),
+            !trend.is_fall(),
+            std::cmp::Reverse(trend.age_s),
         )
     });
     trends
@@ -132,20 +132,20 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
         return false;
     }
 
-    let may_replace = |it: &Series| {
-        it.has_same_object(series)
-            && it.detail == series.detail
-            && (it.result == series.result || it.result == "not_modified")
+    let may_replace = |other: &Series| {
+        other.has_same_object(series)
+            && other.detail == series.detail
+            && (other.result == series.result || other.result == "not_modified")
     };
     merged
         .series
         .iter()
-        .filter(|(it, _)| may_replace(it))
+        .filter(|(other, _)| may_replace(other))
         .any(|(_, means)| {
             let curve = merged.curve(means);
-            let now = mean(curve.iter().filter(|it| it.age_s < fall.age_s));
-            let before = mean(curve.iter().filter(|it| {
-                (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&it.age_s)
+            let now = mean(curve.iter().filter(|point| point.age_s < fall.age_s));
+            let before = mean(curve.iter().filter(|point| {
+                (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&point.age_s)
             }));
             now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
         })
@@ -167,7 +167,10 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
         sums.entry(without_caller(series)).or_default().push(means);
     }
     sums.retain(|series, all| {
-        all.len() > 1 && !known.iter().any(|it| without_caller(&it.series) == *series)
+        all.len() > 1
+            && !known
+                .iter()
+                .any(|trend| without_caller(&trend.series) == *series)
     });
 
     let trend = |(series, all): (Series, Vec<&Means>)| {
@@ -187,7 +190,7 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
         let callers = merged
             .series
             .iter()
-            .filter(|(it, _)| without_caller(it) == series && !it.token.is_empty());
+            .filter(|(other, _)| without_caller(other) == series && !other.token.is_empty());
         let sends_majority =
             |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
         if let Some((top_caller, _)) = callers
@@ -211,8 +214,8 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
         // A client that tries to create a key before it updates it fails every second write.
         Meaning::Failed if series.result == "condition_failed" => (0.6, FAILURES_MIN),
         Meaning::Failed => (0.45, FAILURES_MIN),
-        // Misses that began more than a day ago count as normal polling for an item that is seldom
-        // there.
+        // Misses that began more than a day ago count as normal polling for an item that seldom
+        // exists.
         Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
         Meaning::Missed
         | Meaning::Backlog
@@ -230,14 +233,16 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
             .into_iter()
             .zip(merged.points(all, tier, slots_per_point));
         pairs
-            .take_while(|(it, all)| it.value > 0.0 && it.value >= share_min * all.value)
+            .take_while(|(point, all)| point.value > 0.0 && point.value >= share_min * all.value)
             .collect()
     };
     let count = |run: &[(Point, Point)]| {
         run.iter()
-            .map(|(it, _)| it.value * (it.span_s / STEP_S) as f64)
+            .map(|(point, _)| point.value * (point.span_s / STEP_S) as f64)
             .sum::<f64>()
     };
+
+    // Each pair is a tier and its slots per point: 30 s, 2 min, 5 min and 1 h.
     let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run);
     let is_ongoing =
         !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
@@ -247,9 +252,10 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
     let run = lasting.max_by_key(|run| run.last().map(|(first, _)| first.age_s))?;
     let (first, _) = run.last()?;
 
-    let now = mean(run.iter().map(|(it, _)| it));
+    let now = mean(run.iter().map(|(point, _)| point));
     let percent = 100.0 * now / mean(run.iter().map(|(_, all)| all));
     let (rate, unit) = in_unit(series.measure, now, now);
+
     // These activities have no other results, so their share would always be 100 %.
     let share = if matches!(
         series.result.as_str(),
@@ -281,14 +287,17 @@ impl Trend {
         let (before, unit) = in_unit(series.measure, shift.before, larger);
         let (now, _) = in_unit(series.measure, shift.now, larger);
         let is_count = series.measure == Measure::Count;
-        let what = series.in_words();
+        let description = series.in_words();
 
         let (change, text) = match shift.direction {
             Direction::Down if shift.now == 0.0 && is_count => (
                 "stopped",
-                format!("{what} have stopped. There were {before}{unit}."),
+                format!("{description} have stopped. There were {before}{unit}."),
             ),
-            Direction::Down => ("fell", format!("{what} fell from {before} to {now}{unit}.")),
+            Direction::Down => (
+                "fell",
+                format!("{description} fell from {before} to {now}{unit}."),
+            ),
             Direction::Up if active_s <= shift.age_s + shift.uncertainty_s && is_count => (
                 "began",
                 format!(
@@ -297,7 +306,10 @@ impl Trend {
                     series.predicate()
                 ),
             ),
-            Direction::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
+            Direction::Up => (
+                "rose",
+                format!("{description} rose from {before} to {now}{unit}."),
+            ),
         };
 
         Self {

@@ -159,7 +159,7 @@ pub const PIECES: &[Piece] = &[
         goes_on: "The other owners.",
     },
     Piece {
-        id: Id::Reaches,
+        id: Id::JournalPositions,
         name: "journals of others",
         kind: Kind::Local,
         what: "The journal positions that each node has reported.",
@@ -213,7 +213,7 @@ pub const PIECES: &[Piece] = &[
         goes_on: "Everything else.",
     },
     Piece {
-        id: Id::Door,
+        id: Id::SignIn,
         name: "door",
         kind: Kind::Local,
         what: "One-time sign-in links, and the delays after wrong passwords.",

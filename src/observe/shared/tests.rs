@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Id, Kind, PIECES, held};
+use super::{Id, Kind, PIECES, piece_sizes};
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::{State, User};
 
 #[test]
-fn each_piece_is_there_once_and_says_all_of_it() {
+fn each_piece_is_listed_once_and_fully_described() {
     let ids: BTreeSet<Id> = PIECES.iter().map(|piece| piece.id).collect();
     let names: BTreeSet<&str> = PIECES.iter().map(|piece| piece.name).collect();
     assert_eq!((ids.len(), names.len()), (PIECES.len(), PIECES.len()));
@@ -29,7 +29,7 @@ fn each_piece_is_there_once_and_says_all_of_it() {
 #[test]
 fn what_is_agreed_on_is_what_the_control_state_holds() {
     let state = State::default();
-    let counted: BTreeSet<Id> = held(&state).into_iter().map(|(id, _)| id).collect();
+    let counted: BTreeSet<Id> = piece_sizes(&state).into_iter().map(|(id, _)| id).collect();
     let listed = PIECES
         .iter()
         .filter(|piece| piece.kind == Kind::Consensus)
@@ -55,8 +55,14 @@ fn all_pieces_together_weigh_what_the_whole_state_does() {
     };
     state.users.insert("ann".to_owned(), user);
     let whole = postcard::to_vec(&state).unwrap().len() as u64;
-    let parts = held(&state);
-    assert_eq!(parts.iter().map(|(_, held)| held.bytes).sum::<u64>(), whole);
+    let parts = piece_sizes(&state);
+    assert_eq!(
+        parts
+            .iter()
+            .map(|(_, piece_sizes)| piece_sizes.bytes)
+            .sum::<u64>(),
+        whole
+    );
     let users = parts.iter().find(|(id, _)| *id == Id::Users).unwrap().1;
     assert_eq!((users.entries, users.bytes), (1, 9));
 }
@@ -68,10 +74,10 @@ fn pins_and_the_app_do_not_count_as_settings() {
     state.sections.app.revision = 1;
     state.sections.app.paused.insert("j".repeat(2000));
 
-    let bytes_of = |wanted| {
-        held(&state)
+    let bytes_of = |piece_id| {
+        piece_sizes(&state)
             .into_iter()
-            .find(|(id, _)| *id == wanted)
+            .find(|(id, _)| *id == piece_id)
             .unwrap()
             .1
             .bytes

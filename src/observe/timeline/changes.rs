@@ -155,7 +155,7 @@ pub(super) fn has_caused(command: &EventFacts, effect: &Entry) -> bool {
         return is_of_bucket && kind == Kind::LayoutCommitted;
     }
 
-    // A node that is being admitted has no number yet.
+    // A node that is being admitted has no id yet.
     let is_same_node =
         action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
     is_same_node && Effects::of(action).events.contains(&kind)

@@ -5,7 +5,7 @@ use super::{Entry, Linked, stamp_after};
 
 use crate::event::Kind;
 use crate::logline::Record;
-use crate::timeline::{TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
+use crate::timeline::{TIMELINE_END_MARGIN_MS, TIMELINE_MERGE_MS};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -25,11 +25,11 @@ fn link(entries: Vec<Entry>) -> Vec<Linked> {
     )
 }
 
-fn is_told(what: &str) -> bool {
+fn is_in_timeline(what: &str) -> bool {
     Effects::of(migrate::audit::record(what).action).impact != Impact::None
 }
 
-/// Told by a node, at a millisecond, of a node.
+/// Builds the entry that `reporter` makes at `at_ms` about `node`.
 fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
     Entry {
         id: format!("{reporter}.1.{at_ms}-{}-{node}", kind.name()),
@@ -54,9 +54,9 @@ fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry 
     }
 }
 
-fn ordered(at_ms: u64, words: &str) -> Entry {
+fn ordered(at_ms: u64, command: &str) -> Entry {
     Entry {
-        text: format!("sam: {words}"),
+        text: format!("sam: {command}"),
         by: Some("sam".to_owned()),
         epoch: at_ms,
         ..entry(1, at_ms, Kind::Ordered, 0)
@@ -84,7 +84,7 @@ fn chain(linked: &[Linked]) -> Vec<String> {
 }
 
 #[test]
-fn what_several_nodes_tell_of_one_thing_is_one_entry_and_once_more_is_another() {
+fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
     let down = |reporter, at| entry(reporter, at, Kind::MemberDown, 3);
     let linked = link(vec![
         down(2, 1_200),
@@ -92,18 +92,18 @@ fn what_several_nodes_tell_of_one_thing_is_one_entry_and_once_more_is_another() 
         down(1, 9_000),
         down(2, 9_100),
     ]);
-    let told: Vec<_> = linked
+    let reported: Vec<_> = linked
         .iter()
-        .map(|link| (link.entry.at_ms(), link.told_by.clone()))
+        .map(|link| (link.entry.at_ms(), link.reporters.clone()))
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             (1_000, vec![NodeId(1), NodeId(2)]),
             (9_000, vec![NodeId(1), NodeId(2)])
         ]
     );
-    let apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_TOGETHER_MS)]);
+    let apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
     assert_eq!(apart.len(), 2, "long afterwards it is another time");
     let numbered = |reporter, at_ms, epoch| Entry {
         epoch,
@@ -127,7 +127,7 @@ fn what_several_nodes_tell_of_one_thing_is_one_entry_and_once_more_is_another() 
 }
 
 #[test]
-fn a_lost_machine_is_the_cause_of_all_that_follows_whoever_told_it() {
+fn a_lost_machine_is_the_cause_of_its_effects_on_any_node() {
     let linked = link(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         alarm(1, 1_010, Kind::AlarmRaised, Code::MemberDown, 3),
@@ -169,7 +169,7 @@ fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
 }
 
 #[test]
-fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there() {
+fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
     let crash = |reporter, at_ms, text: &str| Entry {
         text: text.to_owned(),
         ..entry(reporter, at_ms, Kind::Crash, 2)
@@ -181,34 +181,34 @@ fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there()
             "failed: it ended without a note on its disk: who knows",
         )
     };
-    let told = |entries| -> Vec<(String, usize)> {
+    let reported = |entries| -> Vec<(String, usize)> {
         link(entries)
             .into_iter()
-            .map(|link| (link.entry.text, link.told_by.len()))
+            .map(|link| (link.entry.text, link.reporters.len()))
             .collect()
     };
-    let heard = || crash(1, 1_000, "failed: its disk");
+    let observed = || crash(1, 1_000, "failed: its disk");
     let began = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
-    let later = 1_000 + TIMELINE_TOGETHER_MS * 3;
-    // Others see that it is there a moment before it tells.
-    let one = told(vec![heard(), began(later - 1_000), supposed(later)]);
+    let later = 1_000 + TIMELINE_MERGE_MS * 3;
+    // Peers see that the node is up a moment before it reports the crash.
+    let one = reported(vec![observed(), began(later - 1_000), supposed(later)]);
     assert_eq!(one[0], ("failed: its disk".to_owned(), 2), "{one:?}");
     assert_eq!(
-        told(vec![heard(), began(2_000), supposed(later)]).len(),
+        reported(vec![observed(), began(2_000), supposed(later)]).len(),
         3,
         "it ended once more"
     );
     assert_eq!(
-        told(vec![heard(), supposed(1_001 + TIMELINE_CAUSE_MS)]).len(),
+        reported(vec![observed(), supposed(1_001 + TIMELINE_CAUSE_MS)]).len(),
         2,
         "too long ago to say"
     );
     assert_eq!(
-        told(vec![supposed(1_000), crash(1, 1_500, "said why")]),
+        reported(vec![supposed(1_000), crash(1, 1_500, "said why")]),
         [("said why".to_owned(), 2)]
     );
     assert_eq!(
-        told(vec![heard(), crash(3, later, "failed: its disk")]).len(),
+        reported(vec![observed(), crash(3, later, "failed: its disk")]).len(),
         2,
         "nothing is supposed there"
     );
@@ -216,16 +216,16 @@ fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there()
 
 #[test]
 fn a_crash_that_its_node_finds_out_afterwards_is_the_cause_of_what_was_seen_before() {
-    let mut told = vec![
+    let mut reported = vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         entry(3, 30_000, Kind::Crash, 3),
         entry(3, 30_001, Kind::NodeStarted, 3),
         entry(1, 31_000, Kind::MemberUp, 3),
     ];
-    let linked = link(told.clone());
+    let linked = link(reported.clone());
     assert_eq!(linked[0].cause.as_deref(), Some("3.1.30000-crash-3"));
     assert_eq!(chain(&linked), ["member_up", "node_started", "crash"]);
-    let mut late = told.clone();
+    let mut late = reported.clone();
     late[3] = entry(1, 29_500, Kind::MemberUp, 3);
     assert_eq!(
         link(late)[0].cause.as_deref(),
@@ -233,8 +233,8 @@ fn a_crash_that_its_node_finds_out_afterwards_is_the_cause_of_what_was_seen_befo
         "others saw it a moment before it said so"
     );
     // What ended it later is not why it was down before.
-    told.insert(1, entry(1, 20_000, Kind::MemberUp, 3));
-    assert_eq!(link(told)[0].cause, None);
+    reported.insert(1, entry(1, 20_000, Kind::MemberUp, 3));
+    assert_eq!(link(reported)[0].cause, None);
 }
 
 #[test]
@@ -437,8 +437,11 @@ fn an_entry_of_a_later_release_stands_without_a_cause() {
 }
 
 #[test]
-fn orders_about_who_may_do_what_are_not_told_unless_they_take_something_away() {
-    assert!(is_told("sends devices away from node 3: a new fan") && is_told("lets node 3 leave"));
+fn changes_of_access_are_listed_only_if_they_take_something_away() {
+    assert!(
+        is_in_timeline("sends devices away from node 3: a new fan")
+            && is_in_timeline("lets node 3 leave")
+    );
     assert!(
         [
             "removes bucket `b` with all its data",
@@ -446,9 +449,12 @@ fn orders_about_who_may_do_what_are_not_told_unless_they_take_something_away() {
             "removes user `sam`"
         ]
         .into_iter()
-        .all(is_told)
+        .all(is_in_timeline)
     );
-    assert!(!is_told("makes token `t` for admin") && !is_told("gives user `sam` another password"));
+    assert!(
+        !is_in_timeline("makes token `t` for admin")
+            && !is_in_timeline("gives user `sam` another password")
+    );
 }
 
 #[test]
@@ -504,8 +510,8 @@ fn an_entry_is_a_line_and_comes_back_as_it_was() {
         id: "1.1.1".to_owned(),
         ..entry(1, 5, Kind::LayoutAtRest, 0)
     };
-    for (entry, life, n) in [(whole, 7, 41), (bare, 1, 1)] {
-        let line = entry.to_record(life, n).encode();
+    for (entry, start_number, n) in [(whole, 7, 41), (bare, 1, 1)] {
+        let line = entry.to_record(start_number, n).encode();
         assert_eq!(Record::parse(&line).and_then(Entry::of_record), Some(entry));
     }
     let other = Record {
@@ -525,7 +531,7 @@ fn a_failure_that_a_node_survives_is_not_why_it_went_down_later() {
 }
 
 #[test]
-fn who_is_up_again_is_so_because_it_began_anew_also_where_that_is_told_a_moment_later() {
+fn a_start_is_the_cause_of_member_up_even_if_it_is_reported_later() {
     let began = Kind::NodeStarted;
     let down = Kind::MemberDown;
     let up = Kind::MemberUp;
@@ -546,7 +552,7 @@ fn who_is_up_again_is_so_because_it_began_anew_also_where_that_is_told_a_moment_
         entry(1, 90, up, 3),
     ]);
     assert_eq!(healed[2].cause, None, "it did not begin anew");
-    let late = entry(3, 91 + TIMELINE_TOGETHER_MS, began, 3);
+    let late = entry(3, 91 + TIMELINE_MERGE_MS, began, 3);
     assert_eq!(
         link(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late])[1].cause,
         None
@@ -558,7 +564,7 @@ fn who_fell_silent_because_it_moved_did_so_for_that() {
     let down = Kind::MemberDown;
     let moved = Kind::MemberMoved;
     let up = Kind::MemberUp;
-    let told = |later_ms| {
+    let reported = |later_ms| {
         let began = entry(3, 600, Kind::NodeStarted, 3);
         link(vec![
             entry(1, 500, down, 3),
@@ -568,15 +574,15 @@ fn who_fell_silent_because_it_moved_did_so_for_that() {
         ])
     };
     assert_eq!(
-        told(1_100)[0].cause.as_deref(),
+        reported(1_100)[0].cause.as_deref(),
         Some("1.1.1100-member_moved-3")
     );
     assert_eq!(
-        told(1_100)[3].cause.as_deref(),
+        reported(1_100)[3].cause.as_deref(),
         Some("3.1.600-node_started-3")
     );
     assert_eq!(
-        told(1_000 + TIMELINE_OVER_MS + 5_000)[0].cause,
+        reported(1_000 + TIMELINE_END_MARGIN_MS + 5_000)[0].cause,
         None,
         "that was another time"
     );

@@ -1,0 +1,299 @@
+//! Lists the possible causes of each kind of event and of each alarm. The parent module searches
+//! the timeline for an entry that one of these rules selects.
+
+use super::{CauseRule, Entry};
+use crate::event::Kind;
+use ringfort_proto::diagnostics::alarm_code::Code;
+
+/// The possible causes of `effect`, in the order in which they are tried.
+pub(super) fn for_effect(effect: &Entry) -> Vec<CauseRule> {
+    let Some(kind) = effect.kind() else {
+        return Vec::new();
+    };
+    match kind {
+        Kind::AlarmRaised => effect.code().map_or_else(Vec::new, rules_for_raised),
+        Kind::AlarmCleared => effect.code().map_or_else(Vec::new, rules_for_cleared),
+        Kind::MemberDown => vec![
+            CauseRule::crash(),
+            CauseRule::on_same_node(Kind::MemberStopping),
+            CauseRule::on_same_node(Kind::NodeStopped),
+            CauseRule::later(Kind::MemberMoved),
+        ],
+        Kind::MemberMoved => vec![CauseRule::arrival(Kind::NodeStarted)],
+        Kind::MemberGone | Kind::MemberStopping => {
+            vec![
+                CauseRule::on_same_node(Kind::NodeStopped),
+                CauseRule::on_same_node(Kind::MemberStopping),
+            ]
+        }
+        Kind::MemberUp => vec![
+            CauseRule::arrival(Kind::NodeStarted),
+            CauseRule::arrival(Kind::MemberJoined),
+        ],
+        Kind::NodeStarted => vec![
+            CauseRule::on_same_node(Kind::Crash),
+            CauseRule::on_same_node(Kind::NodeStopped),
+        ],
+        Kind::MemberJoined
+        | Kind::MemberLeaving
+        | Kind::MemberDrained
+        | Kind::MemberUndrained
+        | Kind::PlanCleared
+        | Kind::HandoffPaused
+        | Kind::HandoffResumed => vec![CauseRule::of(Kind::Ordered)],
+        Kind::MemberRemoved => vec![
+            CauseRule::of(Kind::Ordered),
+            CauseRule::on_same_node(Kind::MemberLeaving),
+        ],
+        Kind::PlanStaged | Kind::LayoutCommitted => vec![
+            CauseRule::of(Kind::Ordered),
+            CauseRule::of(Kind::MemberRemoved),
+            CauseRule::of(Kind::MemberLeaving),
+            CauseRule::of(Kind::MemberJoined),
+        ],
+        Kind::LayoutPhase | Kind::LayoutAtRest => vec![CauseRule::of(Kind::LayoutCommitted)],
+        Kind::Repaired => vec![
+            CauseRule::raised(Code::LinkBroken, false),
+            CauseRule::of(Kind::RecoveryEnded),
+            CauseRule::of(Kind::MemberUp),
+            CauseRule::of(Kind::NodeStarted),
+        ],
+        Kind::RecoveryBegun => vec![CauseRule::on_same_node(Kind::NodeStarted)],
+        Kind::RecoveryEnded => vec![CauseRule::on_same_node(Kind::RecoveryBegun)],
+        Kind::Crash => vec![
+            CauseRule::raised(Code::DiskFull, true),
+            CauseRule::raised(Code::SlowDisk, true),
+        ],
+        Kind::LeaderChanged => vec![
+            CauseRule::of(Kind::Crash),
+            CauseRule::of(Kind::MemberDown),
+            CauseRule::of(Kind::NodeStopped),
+            CauseRule::of(Kind::MemberStopping),
+            CauseRule::of(Kind::MemberSuspect),
+        ],
+        Kind::NodeStopped
+        | Kind::Failure
+        | Kind::MemberSuspect
+        | Kind::Ordered
+        | Kind::DataChanged
+        | Kind::ConfigReloaded => Vec::new(),
+    }
+}
+
+/// The possible causes of a raised alarm: first events, then the alarms of [`Code::follows_from`].
+fn rules_for_raised(code: Code) -> Vec<CauseRule> {
+    let mut rules = match code {
+        Code::CrashLoop => vec![CauseRule::on_same_node(Kind::Crash)],
+        Code::MemberDown | Code::MemberVanished => vec![
+            CauseRule::crash(),
+            CauseRule::later(Kind::MemberMoved),
+            CauseRule::on_same_node(Kind::MemberDown),
+            CauseRule::on_same_node(Kind::MemberGone),
+            CauseRule::on_same_node(Kind::MemberStopping),
+            CauseRule::member_down_soon_after(true),
+        ],
+        Code::VoterLost => {
+            vec![
+                CauseRule::on_same_node(Kind::MemberDown),
+                CauseRule::on_same_node(Kind::MemberGone),
+                CauseRule::crash(),
+                CauseRule::member_down_soon_after(true),
+            ]
+        }
+        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
+            CauseRule::of(Kind::MemberDown),
+            CauseRule::of(Kind::MemberGone),
+            CauseRule::of(Kind::RecoveryBegun),
+            CauseRule::member_down_soon_after(false),
+        ],
+        Code::Recovering => vec![
+            CauseRule::on_same_node(Kind::RecoveryBegun),
+            CauseRule::on_same_node(Kind::NodeStarted),
+        ],
+        Code::HandoffPaused => vec![CauseRule::of(Kind::HandoffPaused)],
+        Code::TransferStuck => vec![
+            CauseRule::of(Kind::MemberDown),
+            CauseRule::of(Kind::LayoutCommitted),
+        ],
+        Code::Removed => vec![CauseRule::on_same_node(Kind::MemberRemoved)],
+        Code::AccessRefused
+        | Code::RequestsRefused
+        | Code::TaskFailing
+        | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull => vec![CauseRule::of(Kind::Ordered)],
+        Code::CertificateEnds => vec![CauseRule::of(Kind::ConfigReloaded)],
+        Code::Twin
+        | Code::FilesGone
+        | Code::FilesUsedUp
+        | Code::ThreadsUsedUp
+        | Code::MemoryShort
+        | Code::Starved
+        | Code::ConfigRefused
+        | Code::ProgramReplaced
+        | Code::BackupFailed
+        | Code::BackupMissing
+        | Code::RestoredCopy
+        | Code::ControlDiverged
+        | Code::MailFailing
+        | Code::SnmpFailing
+        | Code::WebPortFailing
+        | Code::CheckInFailing
+        | Code::AuthorityStuck
+        | Code::SignOnFailing
+        | Code::SyslogFailing
+        | Code::SiteFailing
+        | Code::SiteClockSkew
+        | Code::SavesFenced
+        | Code::IndexFailing
+        | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
+        | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
+        | Code::RestoreUnfinished
+        | Code::UpdateFailed
+        | Code::ProgramOutdated
+        | Code::DiskFull
+        | Code::IndexFailed
+        | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
+        | Code::CleanupFailing
+        | Code::DiskForecast
+        | Code::SlowDisk
+        | Code::IndexSlow
+        | Code::IndexBehind
+        | Code::LogDropped
+        | Code::LinkBroken
+        | Code::LinkFlaps
+        | Code::LinkSlow
+        | Code::MemberFlaps
+        | Code::ClockSkew => Vec::new(),
+    };
+
+    rules.extend(
+        code.follows_from()
+            .iter()
+            .map(|parent| CauseRule::raised(*parent, requires_same_node(code, *parent))),
+    );
+    rules
+}
+
+/// Whether `parent` causes `code` only on the same node.
+fn requires_same_node(code: Code, parent: Code) -> bool {
+    matches!(
+        (code, parent),
+        (
+            Code::VoterLost
+                | Code::MemberDown
+                | Code::MemberVanished
+                | Code::MemberFlaps
+                | Code::LinkFlaps
+                | Code::LinkSlow
+                | Code::Recovering
+                | Code::DiskFull
+                | Code::Starved
+                | Code::SlowDisk
+                | Code::IndexSlow,
+            _
+        ) | (
+            Code::RequestsRefused,
+            Code::FilesGone
+                | Code::DiskFull
+                | Code::IndexFailed
+                | Code::Recovering
+                | Code::IndexBehind
+                | Code::ThreadsUsedUp
+                | Code::MemoryShort
+                | Code::Starved
+        ) | (
+            Code::IndexBehind | Code::TransferStuck,
+            Code::DiskFull | Code::SlowDisk | Code::IndexFailed
+        )
+    )
+}
+
+/// The events that may have cleared an alarm.
+fn rules_for_cleared(code: Code) -> Vec<CauseRule> {
+    match code {
+        Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {
+            vec![
+                CauseRule::on_same_node(Kind::MemberUp),
+                CauseRule::on_same_node(Kind::MemberRemoved),
+            ]
+        }
+        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
+            vec![
+                CauseRule::of(Kind::MemberUp),
+                CauseRule::of(Kind::LayoutCommitted),
+            ]
+        }
+        Code::Recovering => vec![CauseRule::on_same_node(Kind::RecoveryEnded)],
+        Code::HandoffPaused => vec![
+            CauseRule::of(Kind::HandoffResumed),
+            CauseRule::of(Kind::LayoutAtRest),
+        ],
+        Code::CertificateEnds | Code::ConfigRefused => {
+            vec![CauseRule::on_same_node(Kind::ConfigReloaded)]
+        }
+        Code::Removed
+        | Code::FilesGone
+        | Code::FilesUsedUp
+        | Code::ThreadsUsedUp
+        | Code::MemoryShort
+        | Code::Starved
+        | Code::AccessRefused
+        | Code::RequestsRefused
+        | Code::ProgramReplaced
+        | Code::BackupFailed
+        | Code::BackupMissing
+        | Code::RestoredCopy
+        | Code::ControlDiverged
+        | Code::TaskFailing
+        | Code::MailFailing
+        | Code::SnmpFailing
+        | Code::WebPortFailing
+        | Code::CheckInFailing
+        | Code::AuthorityStuck
+        | Code::SignOnFailing
+        | Code::SyslogFailing
+        | Code::SiteFailing
+        | Code::SiteClockSkew
+        | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::SavesFenced
+        | Code::IndexFailing
+        | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
+        | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
+        | Code::LogFull
+        | Code::RestoreUnfinished
+        | Code::UpdateFailed
+        | Code::ProgramOutdated
+        | Code::Twin
+        | Code::DiskFull
+        | Code::IndexFailed
+        | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
+        | Code::CleanupFailing
+        | Code::DiskForecast
+        | Code::SlowDisk
+        | Code::IndexSlow
+        | Code::IndexBehind
+        | Code::TransferStuck
+        | Code::LogDropped
+        | Code::LinkBroken
+        | Code::LinkFlaps
+        | Code::LinkSlow
+        | Code::MemberFlaps
+        | Code::ClockSkew => Vec::new(),
+    }
+}
