@@ -10,6 +10,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload, Reloaded};
 
+/// Reloads this node's configuration on behalf of a caller.
 pub struct Reloads {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
@@ -28,23 +29,27 @@ impl Reloads {
     /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has
     /// changed.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
-        let done = self.configuration.reload(Reload::All).await?;
-        self.audit_reload(caller, &done).await?;
-        Ok(done)
+        let reloaded = self.configuration.reload(Reload::All).await?;
+        self.audit_reload(caller, &reloaded).await?;
+        Ok(reloaded)
     }
 
     /// Records a reload in the timeline and the audit log. An error does not undo the reload.
-    pub async fn audit_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
-        let mut changed = done.changes.clone();
-        changed.extend(
-            done.certificate_changed
-                .then(|| "the certificate shown".to_owned()),
-        );
+    pub async fn audit_reload(
+        &self,
+        caller: &Caller,
+        reloaded: &Reloaded,
+    ) -> Result<(), NodeError> {
+        let mut changed = reloaded.changes.clone();
+        if reloaded.certificate_changed {
+            changed.push("the certificate shown".to_owned());
+        }
         let changed = if changed.is_empty() {
             "nothing".to_owned()
         } else {
             changed.join(", ")
         };
+
         // The timeline gets an entry of its own kind, which also works without a majority.
         self.timeline.record_reload(&caller.name, &changed);
         self.control

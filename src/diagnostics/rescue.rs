@@ -29,30 +29,30 @@ pub mod examine;
 pub mod look;
 pub mod people;
 
-use examine::{Examining, ExaminingView};
-use look::{DataLocation, LOCK, Overview};
-use people::People;
+use examine::{Examiner, ExaminingView};
+use look::{DataLocation, LOCK_CHECK, Overview};
+use people::SignIns;
 
-/// How long a disk operation may take before the disk is reported as not answering.
+/// How long a disk operation may take before the disk is reported as unresponsive.
 const RESCUE_DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent disk operations. On a hung disk, each holds a thread.
-const RESCUE_LOOKS_MAX: usize = 8;
+/// The limit on concurrent disk operations. On a hung disk, each of them blocks a thread.
+const DISK_OPERATIONS_MAX: usize = 8;
 /// How often the console checks a full disk for free space.
-const RESCUE_ROOM_EVERY: Duration = Duration::from_secs(1);
+const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The environment variable that makes a process the rescue console. It holds the
 /// [`RescueHandover`].
 pub const RESCUE: &str = "RINGFORT_RESCUE";
 
-/// The exit status with which the console asks for a worker to be tried.
-pub const AGAIN: Exit = Exit::TryAgain;
+/// The exit status with which the console requests a new start of the worker.
+pub const EXIT_RETRY: Exit = Exit::TryAgain;
 
 #[derive(Debug, Clone)]
 pub struct RescueOptions {
     pub data: PathBuf,
-    /// Additional names of the node.
+    /// Additional host names under which the node is reached.
     pub names: Vec<String>,
-    /// The name to use if the directory has none.
+    /// The node's name, which is used only if the data directory has no readable identity.
     pub name: String,
     /// Bytes of the disk that are kept free.
     pub reserve: u64,
@@ -61,21 +61,22 @@ pub struct RescueOptions {
     pub age_key: Option<AgeKey>,
 }
 
-/// The state of a rescue console. Cheap to clone.
+/// The state of a rescue console. Clones are cheap and share that state.
 #[derive(Clone)]
 pub struct Rescue(Arc<Inner>);
 
 struct Inner {
-    place: DataLocation,
+    location: DataLocation,
     handover: RescueHandover,
     names: Vec<String>,
     name: String,
     node: Option<NodeId>,
     cluster: ClusterId,
-    people: People,
-    examining: Mutex<Examining>,
-    looks: Arc<Semaphore>,
-    again: Notify,
+    sign_ins: SignIns,
+    examiner: Mutex<Examiner>,
+    disk_permits: Arc<Semaphore>,
+    /// Is notified when an operator requests a new start of the worker.
+    retry: Notify,
     age_key: Option<AgeKey>,
     /// The last bundle that was made.
     bundle: Mutex<Option<Arc<Bundle>>>,
@@ -93,20 +94,25 @@ impl Rescue {
             handover,
             age_key,
         } = options;
-        let who = identity::read(&data.join("identity"))
+        let identity = identity::read(&data.join("identity"))
             .inspect_err(|error| tracing::error!(%error, "who is this?"));
-        let who = who.ok().flatten();
+        let identity = identity.ok().flatten();
+
         Ok(Self(Arc::new(Inner {
             handover,
             names,
-            name: who.as_ref().map_or(name, |who| who.name.clone()),
-            node: who.as_ref().map(|who| who.node),
-            cluster: who.as_ref().map_or(ClusterId(0), |who| who.cluster),
-            people: People::new(data.join("identity"))?,
-            place: DataLocation { data, reserve },
-            examining: Mutex::default(),
-            looks: Arc::new(Semaphore::new(RESCUE_LOOKS_MAX)),
-            again: Notify::new(),
+            name: identity
+                .as_ref()
+                .map_or(name, |identity| identity.name.clone()),
+            node: identity.as_ref().map(|identity| identity.node),
+            cluster: identity
+                .as_ref()
+                .map_or(ClusterId(0), |identity| identity.cluster),
+            sign_ins: SignIns::new(data.join("identity"))?,
+            location: DataLocation { data, reserve },
+            examiner: Mutex::default(),
+            disk_permits: Arc::new(Semaphore::new(DISK_OPERATIONS_MAX)),
+            retry: Notify::new(),
             age_key,
             bundle: Mutex::default(),
         })))
@@ -114,9 +120,10 @@ impl Rescue {
 
     /// Writes the log into the node's log directory. If that fails, lines go to standard error
     /// only.
-    pub fn keep_log(&self, logs: &Logs) {
-        let dir = self.0.place.log_dir();
+    pub fn persist_log(&self, logs: &Logs) {
+        let dir = self.0.location.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
+
         // Do not create a missing directory.
         if dir.is_dir()
             && let Err(error) = logs.keep(&dir, node)
@@ -133,13 +140,13 @@ impl Rescue {
         self.0.node
     }
 
-    /// 0 if it is unknown.
+    /// Returns the cluster's id, or 0 if the identity is unreadable.
     pub fn cluster(&self) -> ClusterId {
         self.0.cluster
     }
 
-    /// Whether this is the node's own name or one of the configured ones.
-    pub fn is_called(&self, name: &str) -> bool {
+    /// Whether `name` is the node's own name or one of its configured host names.
+    pub fn has_name(&self, name: &str) -> bool {
         self.0
             .names
             .iter()
@@ -151,24 +158,29 @@ impl Rescue {
         &self.0.handover
     }
 
-    /// Fails if the disk does not answer.
+    /// Describes the node's failure and what to do about it. Fails if the disk does not respond.
     pub async fn overview(&self) -> Result<Overview, NodeError> {
         let handover = self.0.handover.clone();
-        let own = self.examined().is_some_and(|view| view.running);
-        let mut seen = self
-            .look("looking at the node", move |place| {
-                Ok(place.overview(Some(&handover)))
+        let is_examining = self.examination().is_some_and(|view| view.running);
+        let mut overview = self
+            .run_on_disk("looking at the node", move |location| {
+                Ok(location.overview(Some(&handover)))
             })
             .await?;
+
         // This console's own examination holds the lock while it runs.
-        seen.checks.retain(|check| !own || check.name != LOCK);
-        Ok(seen)
+        overview
+            .checks
+            .retain(|check| !is_examining || check.name != LOCK_CHECK);
+        Ok(overview)
     }
 
-    /// The matching crash reports on this machine, newest first.
+    /// Returns the matching crash reports on this machine, newest first.
     pub async fn crashes(&self, query: CrashQuery) -> Result<CrashesView, NodeError> {
-        self.look("listing crash reports", move |place| place.crashes(&query))
-            .await
+        self.run_on_disk("listing crash reports", move |location| {
+            location.crashes(&query)
+        })
+        .await
     }
 
     pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
@@ -177,8 +189,9 @@ impl Rescue {
             name: id.to_owned(),
         };
         let id = CrashId::parse(id).ok_or_else(missing)?;
-        let read = self.look("reading a crash report", move |place| {
-            let read = Crashes::of(&place.data).read(&id);
+
+        let read = self.run_on_disk("reading a crash report", move |location| {
+            let read = Crashes::of(&location.data).read(&id);
             read.map_err(|source| NodeError::Io {
                 doing: "reading a crash report",
                 source,
@@ -187,84 +200,100 @@ impl Rescue {
         read.await?.ok_or_else(missing)
     }
 
-    /// Lines of this node's log. Fails if the log is unreadable or the search is invalid.
+    /// Returns a page of this node's log. Fails if the log is unreadable or the search is invalid.
     pub async fn log_page(&self, query: LogQuery) -> Result<LogPage, NodeError> {
         let name = self.0.name.clone();
-        self.look("looking through the log", move |place| {
-            place.log(&query, &name)
+        self.run_on_disk("looking through the log", move |location| {
+            location.log(&query, &name)
         })
         .await
     }
 
-    /// Starts checking everything stored, unless a check is running.
-    pub fn begin_examining(&self) {
-        self.examining().begin(&self.0.place.data);
+    /// Starts an examination of all stored data, unless one is already running.
+    pub fn start_examination(&self) {
+        self.examiner().start(&self.0.location.data);
     }
 
-    /// The progress of that check.
-    pub fn examined(&self) -> Option<ExaminingView> {
-        self.examining().view()
+    /// Returns the progress of the latest examination, or `None` if none was started.
+    pub fn examination(&self) -> Option<ExaminingView> {
+        self.examiner().view()
     }
 
-    /// Ends this process, so that the supervisor tries a worker. Fails with
-    /// [`NodeError::Unsuitable`] if another process holds the directory, because no worker could
-    /// take it.
+    /// Ends this process, so that the supervisor starts a worker again. Fails with
+    /// [`NodeError::Unsuitable`] if another process has locked the data directory, because no
+    /// worker could open it.
     pub async fn start_again(&self) -> Result<(), NodeError> {
-        let own = self.examining().stop();
-        let busy = self.look("looking who has the directory", move |place| {
-            Ok(!own && matches!(data_dir::lock(&place.data), Err(DataDirError::InUse { .. })))
+        let was_examining = self.examiner().stop();
+        let is_locked = self.run_on_disk("looking who has the directory", move |location| {
+            Ok(!was_examining
+                && matches!(
+                    data_dir::lock(&location.data),
+                    Err(DataDirError::InUse { .. })
+                ))
         });
+
         // A failed check does not prevent the attempt.
-        if busy.await.unwrap_or(false) {
+        if is_locked.await.unwrap_or(false) {
             let reason = "another process has the data directory, such as `ringfort doctor`; nothing was changed; try again \
                           when it is done";
             return Err(NodeError::Unsuitable(reason.to_owned()));
         }
+
         tracing::warn!("a worker is tried again because an operator asks for it");
-        self.0.again.notify_one();
+        self.0.retry.notify_one();
         Ok(())
     }
 
     /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`]
-    /// if the way back is closed.
+    /// if a rollback is no longer possible.
     pub async fn go_back(&self) -> Result<(), NodeError> {
         let previous = self
-            .look("choosing the previous release", |place| place.go_back())
+            .run_on_disk("choosing the previous release", |location| {
+                location.go_back()
+            })
             .await?;
         tracing::warn!(
             previous,
             "the previous release starts because an operator asks for it"
         );
-        self.examining().stop();
-        self.0.again.notify_one();
+
+        self.examiner().stop();
+        self.0.retry.notify_one();
         Ok(())
     }
 
-    /// Returns when a worker is to be tried: an operator asks for it, or a full disk has room
-    /// again.
-    pub async fn asked_again(&self) {
+    /// Returns when a worker should be started again, because an operator has requested it or a
+    /// full disk has free space again.
+    pub async fn wait_for_retry(&self) {
         tokio::select! {
-            () = self.0.again.notified() => {}
-            () = self.room_came() => tracing::warn!("there is room on the disk again: a worker is tried"),
+            () = self.0.retry.notified() => {}
+            () = self.wait_for_free_space() => tracing::warn!("there is room on the disk again: a worker is tried"),
         }
     }
 
-    async fn room_came(&self) {
-        let waited_for = self
-            .look("looking for room", |place| Ok(place.room_waited_for()))
+    /// Returns when a full disk has enough free space again. Never returns if the disk is not full
+    /// at the time of the call, or cannot be checked then.
+    async fn wait_for_free_space(&self) {
+        let target_bytes = self
+            .run_on_disk("looking for room", |location| {
+                Ok(location.free_bytes_target())
+            })
             .await;
-        let Ok(Some(bytes)) = waited_for else {
+        let Ok(Some(bytes)) = target_bytes else {
             return std::future::pending().await;
         };
-        let mut every = tokio::time::interval(RESCUE_ROOM_EVERY);
-        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
+        let mut interval = tokio::time::interval(FREE_SPACE_POLL_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            every.tick().await;
-            if self
-                .look("looking for room", move |place| Ok(place.has_room(bytes)))
+            interval.tick().await;
+            let has_space = self
+                .run_on_disk("looking for room", move |location| {
+                    Ok(location.has_free_bytes(bytes))
+                })
                 .await
-                .unwrap_or(false)
-            {
+                .unwrap_or(false);
+            if has_space {
                 return;
             }
         }
@@ -272,29 +301,31 @@ impl Rescue {
 
     /// Stops a running examination.
     pub fn close(&self) {
-        self.examining().stop();
+        self.examiner().stop();
     }
 
-    fn examining(&self) -> MutexGuard<'_, Examining> {
-        self.0.examining.lock()
+    fn examiner(&self) -> MutexGuard<'_, Examiner> {
+        self.0.examiner.lock()
     }
 
-    /// Runs a disk operation on a blocking thread with a timeout, because the disk may be what
-    /// hangs.
-    async fn look<T: Send + 'static>(
+    /// Runs a disk operation on a blocking thread. It has a timeout, because a hung disk may be the
+    /// reason why the worker fails.
+    async fn run_on_disk<T: Send + 'static>(
         &self,
         doing: &'static str,
         work: impl FnOnce(&DataLocation) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let turn = Arc::clone(&self.0.looks)
+        let permit = Arc::clone(&self.0.disk_permits)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
-        let place = self.0.place.clone();
+        let location = self.0.location.clone();
         let work = worker::block(doing, move || {
-            let _turn = turn;
-            work(&place)
+            // The thread keeps the permit, so an operation that has timed out still counts.
+            let _permit = permit;
+            work(&location)
         });
-        let late = |_late| {
+
+        let on_timeout = |_elapsed| {
             let text = format!(
                 "the disk did not answer within {} s",
                 RESCUE_DISK_TIMEOUT.as_secs()
@@ -306,6 +337,6 @@ impl Rescue {
         };
         tokio::time::timeout(RESCUE_DISK_TIMEOUT, work)
             .await
-            .unwrap_or_else(late)
+            .unwrap_or_else(on_timeout)
     }
 }

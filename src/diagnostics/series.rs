@@ -29,12 +29,12 @@ use ringfort_runtime::telemetry::{
 };
 use ringfort_store::partition::open::DiskStore;
 
-/// Samples of five seconds: fifteen minutes, about 35 KiB.
+/// The number of five-second samples. They cover fifteen minutes and take about 35 KiB.
 const SAMPLES_FINE: usize = 180;
 const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
-/// Samples of one minute: a day, about 280 KiB.
+/// The number of one-minute samples. They cover a day and take about 280 KiB.
 const SAMPLES_COARSE: usize = 1440;
-/// Samples of one hour: a month, about 140 KiB.
+/// The number of one-hour samples. They cover a month and take about 140 KiB.
 const SAMPLES_HOURLY: usize = 720;
 /// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most
 /// this much time.
@@ -55,7 +55,7 @@ const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// All counters at one instant.
 #[derive(Debug, Clone)]
 pub struct Counters {
-    /// Wall clock, for display.
+    /// The wall-clock time, which is used for display.
     pub at_ms: u64,
     /// Milliseconds since the node's start. Rates are computed from this.
     pub mono_ms: u64,
@@ -67,7 +67,7 @@ pub struct Counters {
     pub disk_free: Option<u64>,
 }
 
-/// One operation between two instants.
+/// The requests of one operation between two instants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationSample {
     pub count: u32,
@@ -77,7 +77,8 @@ pub struct OperationSample {
     pub p99_us: Option<u32>,
 }
 
-/// What happened between two instants. Stored, and sent to other nodes: see [`kept`].
+/// What happened between two instants. [`kept`] stores this type and sends it to other nodes, so
+/// its fields are a format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub at_ms: u64,
@@ -85,7 +86,7 @@ pub struct Sample {
     pub mono_ms: u64,
     /// The duration of the sample. It is 0 for the first sample.
     pub span_ms: u64,
-    /// By operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
+    /// One entry for each operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
     pub records: u64,
     pub syncs: u64,
@@ -119,27 +120,27 @@ impl Sample {
         }
     }
 
-    /// Merges consecutive samples. `None` if there are none.
-    pub fn together<'s>(samples: impl IntoIterator<Item = &'s Self>) -> Option<Self> {
+    /// Merges consecutive samples into one. Returns `None` if there are none.
+    pub fn merge_consecutive<'s>(samples: impl IntoIterator<Item = &'s Self>) -> Option<Self> {
         let mut samples = samples.into_iter();
-        let mut all = *samples.next()?;
+        let mut merged = *samples.next()?;
         for next in samples {
-            for (sum, more) in all.operations.iter_mut().zip(&next.operations) {
-                *sum = sum.and(more);
+            for (sum, addend) in merged.operations.iter_mut().zip(&next.operations) {
+                *sum = sum.merged_with(addend);
             }
-            all.span_ms += next.span_ms;
-            all.records += next.records;
-            all.syncs += next.syncs;
-            (all.at_ms, all.mono_ms) = (next.at_ms, next.mono_ms);
-            all.disk_free = next.disk_free.or(all.disk_free);
+            merged.span_ms += next.span_ms;
+            merged.records += next.records;
+            merged.syncs += next.syncs;
+            (merged.at_ms, merged.mono_ms) = (next.at_ms, next.mono_ms);
+            merged.disk_free = next.disk_free.or(merged.disk_free);
         }
-        Some(all)
+        Some(merged)
     }
 }
 
 impl OperationSample {
     /// Merges two samples. The medians are averaged by count, and the higher p99 wins.
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn merged_with(&self, other: &Self) -> Self {
         let own_count = u64::from(self.count);
         let other_count = u64::from(other.count);
         let weighted_mean = |one: u32, other: u32| {
@@ -149,12 +150,10 @@ impl OperationSample {
         Self {
             count: self.count.saturating_add(other.count),
             failed: self.failed.saturating_add(other.failed),
-            p50_us: self
-                .p50_us
-                .zip(other.p50_us)
-                .map(|(one, other)| weighted_mean(one, other))
-                .or(self.p50_us)
-                .or(other.p50_us),
+            p50_us: match (self.p50_us, other.p50_us) {
+                (Some(own_us), Some(other_us)) => Some(weighted_mean(own_us, other_us)),
+                (own_us, other_us) => own_us.or(other_us),
+            },
             p99_us: self.p99_us.max(other.p99_us),
         }
     }
@@ -165,22 +164,23 @@ impl OperationSample {
             *bucket = to.saturating_sub(*from);
         }
 
-        let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
+        let total = |counts: &Counts| counts.classes.iter().sum::<u64>();
         let failed = |counts: &Counts| counts.classes.last().copied().unwrap_or(0);
-        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Self {
-            count: narrow(all(to).saturating_sub(all(from))),
-            failed: narrow(failed(to).saturating_sub(failed(from))),
-            p50_us: quantile_us(&latency, 50).map(narrow),
-            p99_us: quantile_us(&latency, 99).map(narrow),
+            count: saturating_u32(total(to).saturating_sub(total(from))),
+            failed: saturating_u32(failed(to).saturating_sub(failed(from))),
+            p50_us: quantile_us(&latency, 50).map(saturating_u32),
+            p99_us: quantile_us(&latency, 99).map(saturating_u32),
         }
     }
 }
 
 /// The latency at a percentile, interpolated within its bucket.
 pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
-    let all: u64 = latency.iter().sum();
-    let rank = (all * percent).div_ceil(100);
+    let total: u64 = latency.iter().sum();
+    let rank = (total * percent).div_ceil(100);
+
     let mut below = 0;
     for (bucket, count) in latency.iter().enumerate() {
         if *count > 0 && below + count >= rank {
@@ -198,12 +198,12 @@ pub struct Series {
     fine: VecDeque<Sample>,
     coarse: VecDeque<Sample>,
     hourly: VecDeque<Sample>,
-    /// Added to the monotonic time of each sample, so that it continues from the node's earlier
-    /// runs.
-    lived_ms: u64,
+    /// This offset is added to the monotonic time of each sample, so that the time continues from
+    /// the node's earlier runs.
+    mono_offset_ms: u64,
     /// Counters of the last minute, oldest first.
     recent: VecDeque<Counters>,
-    /// Where the next coarse sample begins.
+    /// The counters at the beginning of the next one-minute sample.
     coarse_from: Option<Counters>,
 }
 
@@ -214,7 +214,7 @@ impl Default for Series {
             fine: VecDeque::with_capacity(SAMPLES_FINE),
             coarse: VecDeque::with_capacity(SAMPLES_COARSE),
             hourly: VecDeque::with_capacity(SAMPLES_HOURLY),
-            lived_ms: 0,
+            mono_offset_ms: 0,
             recent: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
             coarse_from: None,
         }
@@ -224,7 +224,7 @@ impl Default for Series {
 impl Series {
     /// Records what happened since the previous call.
     pub fn add(&mut self, mut now: Counters) {
-        now.mono_ms += self.lived_ms;
+        now.mono_ms += self.mono_offset_ms;
         if let Some(last) = self.recent.back() {
             push(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
         }
@@ -240,18 +240,17 @@ impl Series {
 
     /// Adds a one-minute sample. The first sample of an hour also closes the previous hour.
     fn add_minute(&mut self, minute: Sample) {
-        if self
+        let begins_new_hour = self
             .coarse
             .back()
-            .is_some_and(|last| hour(last) != hour(&minute))
-            && let Some(whole) = self.last_hour()
-        {
-            push(&mut self.hourly, SAMPLES_HOURLY, whole);
+            .is_some_and(|last| hour(last) != hour(&minute));
+        if begins_new_hour && let Some(full_hour) = self.last_hour() {
+            push(&mut self.hourly, SAMPLES_HOURLY, full_hour);
         }
         push(&mut self.coarse, SAMPLES_COARSE, minute);
     }
 
-    /// The minutes of the newest hour, merged.
+    /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
         let last = hour(self.coarse.back()?);
         // Take only the last consecutive samples. If the clock has jumped, earlier samples of the
@@ -261,7 +260,7 @@ impl Series {
             .iter()
             .rposition(|sample| hour(sample) != last)
             .map_or(0, |at| at + 1);
-        Sample::together(self.coarse.iter().skip(begin))
+        Sample::merge_consecutive(self.coarse.iter().skip(begin))
     }
 
     /// The samples within `range`, oldest first.
@@ -308,6 +307,7 @@ fn hour(sample: &Sample) -> u64 {
     sample.at_ms / 3_600_000
 }
 
+/// Appends `item`, and drops the oldest item if the ring already holds `max`.
 fn push<T>(ring: &mut VecDeque<T>, max: usize, item: T) {
     if ring.len() >= max {
         ring.pop_front();
@@ -357,12 +357,14 @@ fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
         .zip(points.first())
         .map_or(0.0, |(last, first)| last.0 - first.0);
     let have_s = saturating_u64(span_s);
+
     let free = samples.back().and_then(|last| last.disk_free);
     if free.is_some_and(|free| free <= reserve) {
         return Forecast::Reached;
     }
-    let (Some(free), true) = (free, have_s >= need_s) else {
-        return Forecast::TooEarly { have_s, need_s };
+    let free = match free {
+        Some(free) if have_s >= need_s => free,
+        Some(_) | None => return Forecast::TooEarly { have_s, need_s },
     };
 
     let per_second = -slope(&points);
@@ -377,16 +379,18 @@ fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
     }
 }
 
+/// Returns the slope of the least-squares line through `points`.
 fn slope(points: &[(f64, f64)]) -> f64 {
     let n = points.len() as f64;
     let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / n;
-    let x = mean(|point| point.0);
-    let y = mean(|point| point.1);
+    let mean_x = mean(|point| point.0);
+    let mean_y = mean(|point| point.1);
+
     let covariance: f64 = points
         .iter()
-        .map(|point| (point.0 - x) * (point.1 - y))
+        .map(|point| (point.0 - mean_x) * (point.1 - mean_y))
         .sum();
-    let variance: f64 = points.iter().map(|point| (point.0 - x).powi(2)).sum();
+    let variance: f64 = points.iter().map(|point| (point.0 - mean_x).powi(2)).sum();
     covariance / variance
 }
 
@@ -411,7 +415,7 @@ pub enum Range {
 }
 
 impl Range {
-    /// Shortest first.
+    /// All ranges, shortest first.
     pub const ALL: [Self; 5] = [Self::Fine, Self::Hour, Self::Day, Self::Week, Self::Month];
 
     /// The name in URLs.
@@ -437,9 +441,10 @@ impl Range {
     }
 }
 
+/// This node's samples within one range, as the charts show them.
 #[derive(Debug, Clone)]
 pub struct History {
-    /// Oldest first.
+    /// The samples within the range, oldest first.
     pub samples: Vec<Sample>,
     pub range: Range,
     /// The last minute as one sample. `None` before the first sample.
@@ -457,7 +462,7 @@ pub struct Sampler {
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
     series: Arc<HistoryFile<Series>>,
-    beat: watch::Sender<u64>,
+    sample_counter: watch::Sender<u64>,
     busy: Mutex<Busy>,
     syncs: Mutex<Syncs>,
 }
@@ -473,7 +478,7 @@ impl Sampler {
             handoff,
             repair,
             series: HistoryFile::open(runtime.disk.dir(), "history"),
-            beat: watch::Sender::default(),
+            sample_counter: watch::Sender::default(),
             busy: Mutex::default(),
             syncs: Mutex::default(),
         }
@@ -494,39 +499,39 @@ impl Sampler {
     }
 
     /// A counter that increases with every sample, so that live views know when to refresh.
-    pub fn beat(&self) -> watch::Receiver<u64> {
-        self.beat.subscribe()
+    pub fn sample_counter(&self) -> watch::Receiver<u64> {
+        self.sample_counter.subscribe()
     }
 
     /// Takes samples as long as the process runs.
     pub async fn run(self: Arc<Self>) {
-        let mut every = tokio::time::interval(SAMPLE_EVERY);
-        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut sampled: Option<Instant> = None;
-        let mut saved = time::mono();
+        let mut interval = tokio::time::interval(SAMPLE_EVERY);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tasks_sampled_at: Option<Instant> = None;
+        let mut saved_at = time::mono();
         let mut has_saved_at_stop = false;
         loop {
             let is_stopping = tokio::select! {
-                _at = every.tick() => false,
+                _at = interval.tick() => false,
                 () = self.stopping.begun(), if !has_saved_at_stop => true,
             };
 
-            if saved.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
-                saved = time::mono();
+            if saved_at.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
+                saved_at = time::mono();
             }
             if is_stopping {
                 has_saved_at_stop = true;
                 self.series.save().await;
             }
 
-            if sampled.is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY) {
-                sampled = Some(time::mono());
+            if tasks_sampled_at.is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY) {
+                tasks_sampled_at = Some(time::mono());
                 tasks::sample();
             }
             let now = self.counters();
             self.series.lock().add(now);
             self.publish_load_report();
-            self.beat.send_modify(|beat| *beat += 1);
+            self.sample_counter.send_modify(|count| *count += 1);
         }
     }
 
@@ -538,8 +543,8 @@ impl Sampler {
             operations: self.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),
-            // Otherwise each default backup would look like growth of the data, and distort the
-            // forecast.
+            // The default backups count as free space. Otherwise each of them would look like
+            // growth of the data, and distort the forecast.
             disk_free: self
                 .disk
                 .space()

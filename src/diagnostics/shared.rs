@@ -1,4 +1,5 @@
-//! Lists the shared state: the table of `observe::shared`, with this node's live figures.
+//! Lists the state that nodes share. It combines the table in `observe::shared` with this node's
+//! current figures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub struct KindView {
     pub cost: String,
     /// The number of pieces of this kind.
     pub pieces: usize,
-    /// Its current state, as text.
+    /// The current condition of this kind of state, as text.
     pub now: String,
 }
 
@@ -47,10 +48,10 @@ pub struct PieceView {
     pub name: String,
     pub kind: Kind,
     pub what: String,
-    /// Why it is of this kind.
+    /// Why the piece is of this kind.
     pub why: String,
     pub stops: String,
-    /// What keeps working without it.
+    /// What keeps working while the piece is unavailable.
     pub goes_on: String,
     /// Current entries, or null if they are not counted.
     pub entries: Option<u64>,
@@ -99,11 +100,12 @@ impl SharedState {
                 .filter_map(|subsystem| subsystem.shared_state()),
         );
         sort::by_key(&mut pieces, |piece| piece.kind);
-        let control: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
-        let piece = |piece: &shared::Piece| {
-            let (entries, bytes) = match control.get(&piece.id) {
+
+        let control_sizes: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
+        let piece_view = |piece: &shared::Piece| {
+            let (entries, bytes) = match control_sizes.get(&piece.id) {
                 Some(held) => (Some(held.entries), Some(held.bytes)),
-                None => self.held_here(piece.id),
+                None => self.local_size(piece.id),
             };
             let shared::Piece {
                 name,
@@ -125,22 +127,24 @@ impl SharedState {
                 bytes,
             }
         };
-        let kind = |kind: Kind| KindView {
+
+        let kind_view = |kind: Kind| KindView {
             kind,
             meaning: kind.meaning().to_owned(),
             cost: kind.cost().to_owned(),
             pieces: pieces.iter().filter(|piece| piece.kind == kind).count(),
-            now: self.status_of(kind),
+            now: self.describe_kind(kind),
         };
+
         SharedView {
             node: self.cluster.who.node.0,
-            kinds: Kind::ALL.map(kind).into(),
-            pieces: pieces.iter().map(piece).collect(),
+            kinds: Kind::ALL.map(kind_view).into(),
+            pieces: pieces.iter().map(piece_view).collect(),
         }
     }
 
-    /// Entries and bytes of a piece that is not control state.
-    fn held_here(&self, id: Id) -> (Option<u64>, Option<u64>) {
+    /// Returns the entries and bytes that this node holds of a piece that is not control state.
+    fn local_size(&self, id: Id) -> (Option<u64>, Option<u64>) {
         let entries = |count: usize| (Some(count as u64), None);
         match id {
             Id::Values => (None, Some(self.store.index_bytes())),
@@ -149,7 +153,7 @@ impl SharedState {
                 self.cluster
                     .peer_status()
                     .values()
-                    .filter(|seen| seen.news.is_some())
+                    .filter(|peer| peer.news.is_some())
                     .count(),
             ),
             Id::Hints => entries(self.cluster.hints.loaded()),
@@ -182,36 +186,38 @@ impl SharedState {
         }
     }
 
-    /// The current state of one kind, as text.
-    fn status_of(&self, kind: Kind) -> String {
+    /// Describes the current condition of one kind of state.
+    fn describe_kind(&self, kind: Kind) -> String {
         match kind {
-            Kind::Consensus => self.consensus_now(),
+            Kind::Consensus => self.describe_consensus(),
             Kind::Quorum => {
-                let of_data = |found: &Finding| found.key.code == Code::NoQuorum;
-                let lacks = self
+                let is_no_quorum = |finding: &Finding| finding.key.code == Code::NoQuorum;
+                let no_quorum = self
                     .alarms
                     .findings_of_the_cluster()
                     .into_iter()
-                    .find(of_data);
-                let all = "every partition has enough owners for reads and writes".to_owned();
-                lacks.map_or(all, |found| format!("{} {}", found.cause, found.to_do))
+                    .find(is_no_quorum);
+                let healthy = "every partition has enough owners for reads and writes".to_owned();
+                no_quorum.map_or(healthy, |finding| {
+                    format!("{} {}", finding.cause, finding.to_do)
+                })
             }
             Kind::Gossip => {
                 let peer_status = self.cluster.peer_status();
-                let good = peer_status
+                let reachable = peer_status
                     .values()
-                    .filter(|seen| seen.link == Link::Good)
+                    .filter(|peer| peer.link == Link::Good)
                     .count();
                 match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
-                    others => format!("{good} of {others} other nodes are reached from here"),
+                    others => format!("{reachable} of {others} other nodes are reached from here"),
                 }
             }
             Kind::Local => format!("as of machine {}", self.cluster.who.node),
         }
     }
 
-    fn consensus_now(&self) -> String {
+    fn describe_consensus(&self) -> String {
         let status = self.control.group.status();
         let voters: Vec<String> = self
             .control
@@ -220,7 +226,8 @@ impl SharedState {
             .iter()
             .map(ToString::to_string)
             .collect();
-        let leads = match status.leader {
+
+        let leadership = match status.leader {
             Some(leader) => format!("machine {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),
         };
@@ -229,7 +236,7 @@ impl SharedState {
             None => "no contact since the start".to_owned(),
         };
         format!(
-            "{leads}; voters {}; {contact}; {} changes so far",
+            "{leadership}; voters {}; {contact}; {} changes so far",
             voters.join(", "),
             status.next
         )

@@ -11,25 +11,28 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_store::partition::open::DiskStore;
 
-/// An even spread gives each partition 0.4 %.
+/// A bucket is skewed if one partition has this share of its keys. An even spread gives each
+/// partition 0.4 %.
 const SKEWED_PERCENT: u64 = 10;
-/// A smaller partition burdens no machine.
+/// A partition with fewer keys never counts as skewed, because it is too small to overload a
+/// machine.
 const SKEWED_KEYS_MIN: u64 = 10_000;
 
 /// The partition with the most keys.
 #[derive(Debug, Clone, Copy)]
-pub struct Largest {
+pub struct LargestPartition {
     pub keys: u64,
-    /// Of all keys of the bucket.
+    /// The partition's share of all keys of the bucket.
     pub percent: u64,
 }
 
-impl Largest {
+impl LargestPartition {
     pub fn is_skewed(self) -> bool {
         self.percent >= SKEWED_PERCENT && self.keys >= SKEWED_KEYS_MIN
     }
 }
 
+/// Collects the key counts of a bucket from all machines.
 pub struct Skew {
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
@@ -43,14 +46,16 @@ impl Skew {
         }
     }
 
-    /// `None` if no machine that responds has counted a key.
-    pub async fn largest_partition(&self, bucket: BucketId) -> Option<Largest> {
-        let own = async { self.local_key_counts(bucket) };
+    /// Returns the bucket's largest partition, or `None` if no responding machine has counted a
+    /// key.
+    pub async fn largest_partition(&self, bucket: BucketId) -> Option<LargestPartition> {
+        let local_counts = async { self.local_key_counts(bucket) };
         let (responses, _) = self
             .cluster
-            .ask_all(Question::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, own)
+            .ask_all(Question::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, local_counts)
             .await;
 
+        // Replicas may lag, so use the highest count of each partition.
         let count_of = |partition| {
             responses
                 .iter()
@@ -59,13 +64,13 @@ impl Skew {
         };
         let counts: Vec<u64> = (0..PARTITIONS).filter_map(count_of).collect();
         let keys = counts.iter().copied().max().filter(|keys| *keys > 0)?;
-        Some(Largest {
+        Some(LargestPartition {
             keys,
             percent: (100 * keys).div_ceil(counts.iter().sum()),
         })
     }
 
-    /// One for each partition.
+    /// Returns the number of the bucket's keys in each partition on this node.
     pub fn local_key_counts(&self, bucket: BucketId) -> Vec<u64> {
         let totals =
             PartitionId::all().map(|partition| self.store.summaries().bucket(partition, bucket));

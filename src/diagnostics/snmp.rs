@@ -28,40 +28,44 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Telemetry;
 
-/// Under net-snmp's free-for-all subtree (`netSnmpPlaypen`), with the product's port number.
+/// The root of all objects. It lies in net-snmp's experimental subtree (`netSnmpPlaypen`), under
+/// the product's port number.
 const ROOT: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
-const TRAP: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
+/// The OID of the notification that reports an alarm.
+const ALARM_TRAP: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
+/// The standard variable `snmpTrapOID.0`, whose value identifies a notification.
 const TRAP_OID: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
-const HEAD_BYTES: usize = 20;
-/// A manager's request has only a few names.
+const HEADER_BYTES: usize = 20;
+/// The limit on a message's payload. It is ample, because a manager's request has only a few OIDs.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum length of a DisplayString.
 const TEXT_BYTES_MAX: usize = 255;
-const TICK: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_secs(5);
+const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub const MIB: &str = include_str!("../../installer/RINGFORT-MIB.txt");
 
-type Name = Vec<u32>;
-type Tree = BTreeMap<Name, Value>;
+type Oid = Vec<u32>;
+type ObjectTree = BTreeMap<Oid, Value>;
 
-fn id(name: &[u32]) -> io::Result<ID> {
+fn to_agentx_id(name: &[u32]) -> io::Result<ID> {
     let text = name
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(".");
     text.parse()
-        .map_err(|_wrong| io::ErrorKind::InvalidData.into())
+        .map_err(|_invalid| io::ErrorKind::InvalidData.into())
 }
 
-fn name_of(id: &ID) -> Name {
+fn from_agentx_id(id: &ID) -> Oid {
     id.to_string()
         .split('.')
         .filter_map(|number| number.parse().ok())
         .collect()
 }
 
-fn text(text: &str) -> Value {
+/// Encodes a DisplayString, truncated at a character boundary if it is too long.
+fn display_string(text: &str) -> Value {
     let mut end = text.len().min(TEXT_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -73,11 +77,11 @@ fn gauge(number: u64) -> Value {
     Value::Gauge32(u32::try_from(number).unwrap_or(u32::MAX))
 }
 
-/// Answers a Get or GetNext for each range.
-fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
-    let one = |range: &SearchRange| {
-        let start = name_of(&range.start);
-        let end = name_of(&range.end);
+/// Returns the result of a Get or GetNext request for each range.
+fn resolve_ranges(tree: &ObjectTree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
+    let resolve = |range: &SearchRange| {
+        let start = from_agentx_id(&range.start);
+        let end = from_agentx_id(&range.end);
         if *ty == Type::Get {
             let data = tree.get(&start).cloned().unwrap_or(Value::NoSuchInstance);
             return VarBind {
@@ -85,48 +89,50 @@ fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
                 data,
             };
         }
-        next(tree, &start, range.start.include == 1, &end).unwrap_or(VarBind {
+        next_object(tree, &start, range.start.include == 1, &end).unwrap_or(VarBind {
             name: range.start.clone(),
             data: Value::EndOfMibView,
         })
     };
-    ranges.iter().map(one).collect()
+    ranges.iter().map(resolve).collect()
 }
 
-fn next(tree: &Tree, start: &Name, also_itself: bool, end: &Name) -> Option<VarBind> {
-    let mut behind = tree
+/// Returns the first object after `start` and before `end`. An empty `end` sets no limit.
+fn next_object(tree: &ObjectTree, start: &Oid, include_start: bool, end: &Oid) -> Option<VarBind> {
+    let mut following = tree
         .range(start.clone()..)
-        .filter(|(name, _)| also_itself || *name != start);
-    let (name, data) = behind
+        .filter(|(name, _)| include_start || *name != start);
+    let (name, data) = following
         .next()
         .filter(|(name, _)| end.is_empty() || *name < end)?;
     Some(VarBind {
-        name: id(name).ok()?,
+        name: to_agentx_id(name).ok()?,
         data: data.clone(),
     })
 }
 
-/// Each repeater continues from its previous result.
-fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
-    let (once, repeated) = bulk
+/// Returns the results of a GetBulk request. Each repeater continues from its previous result.
+fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
+    let (non_repeaters, repeated) = bulk
         .sr
         .0
         .split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
-    let mut answers = answer(tree, &Type::GetNext, once);
+    let mut results = resolve_ranges(tree, &Type::GetNext, non_repeaters);
+
     let mut ranges = repeated.to_vec();
     for _repetition in 0..bulk.max_repetitions {
-        let found = answer(tree, &Type::GetNext, &ranges);
+        let found = resolve_ranges(tree, &Type::GetNext, &ranges);
         if found.iter().all(|found| found.data == Value::EndOfMibView) {
-            answers.extend(found);
+            results.extend(found);
             break;
         }
         for (range, found) in ranges.iter_mut().zip(&found) {
             range.start = found.name.clone();
             range.start.include = 0;
         }
-        answers.extend(found);
+        results.extend(found);
     }
-    answers
+    results
 }
 
 /// Why `snmpd` is unreachable. This is separate from the agent, because the agent depends on the
@@ -152,7 +158,7 @@ impl Subsystem for SnmpFailure {
     }
 }
 
-/// Answers the machine's `snmpd`.
+/// Handles the requests of the machine's `snmpd`.
 pub struct SnmpAgent {
     configuration: Arc<Configuration>,
     stopping: Stopping,
@@ -182,78 +188,87 @@ impl SnmpAgent {
         }
     }
 
-    /// Answers the machine's `snmpd` and sends it alarms as traps, until the node stops.
+    /// Handles the requests of `snmpd` and sends it alarms as traps, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        // `told` starts empty, so that alarms that exist at the start become traps too.
+        // `reported` starts empty, so that alarms that exist at the start become traps too.
         let mut settings = self.configuration.watch();
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         while !self.stopping.has_begun() {
             let master = settings.borrow_and_update().snmp.clone();
             *self.snmp_failure.0.lock() = None;
-            let talk = async {
+
+            let serve = async {
                 let Some(master) = &master else {
                     return std::future::pending().await;
                 };
                 loop {
                     let why = self
-                        .talk_snmp(master, &mut told)
+                        .run_session(master, &mut reported)
                         .await
                         .err()
-                        .map(|error| explained(master, &error));
-                    if std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone()) != why {
+                        .map(|error| describe_error(master, &error));
+                    let previous = std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
+                    if previous != why {
                         tracing::warn!(why, "snmpd is not reached");
                     }
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             };
+
             tokio::select! {
-              () = talk => {}
-              _other = async { settings.wait_for(|settings| settings.snmp != master).await.is_ok() } => {}
+              () = serve => {}
+              _changed = async { settings.wait_for(|settings| settings.snmp != master).await.is_ok() } => {}
               () = self.stopping.begun() => {}
             }
         }
     }
 
-    async fn talk_snmp(&self, master: &Path, told: &mut BTreeSet<Key>) -> io::Result<()> {
-        let (mut stream, session) = open(master).await?;
-        let mut register = Register::new(id(&ROOT)?);
+    /// Runs one session with `snmpd` until it fails. `reported` holds the alarms that were already
+    /// sent as traps.
+    async fn run_session(&self, master: &Path, reported: &mut BTreeSet<Key>) -> io::Result<()> {
+        let (mut stream, session) = open_session(master).await?;
+        let mut register = Register::new(to_agentx_id(&ROOT)?);
         register.header.session_id = session;
         stream.write_all(&register.to_bytes()?).await?;
-        let registered = Response::from_bytes(&read(&mut stream).await?)?;
+        let registered = Response::from_bytes(&read_message(&mut stream).await?)?;
         if registered.res_error != ResError::NoAgentXError {
             return Err(io::Error::other(format!(
                 "it refuses: {:?}",
                 registered.res_error
             )));
         }
+
         *self.snmp_failure.0.lock() = None;
         tracing::info!("snmpd has the figures of this cluster");
-        let mut tick = tokio::time::interval(TICK);
+
+        let mut tick = tokio::time::interval(ALARM_POLL_INTERVAL);
         let (reader, mut writer) = stream.into_split();
         // The read future outlives the ticks, so that half a message is never lost.
-        let mut reading = Box::pin(read_on(reader));
+        let mut reading = Box::pin(read_owned(reader));
         loop {
             tokio::select! {
                 message = &mut reading => {
                     let (reader, message) = message?;
-                    if let Some(answer) = self.answer_snmp(&message)? {
-                        writer.write_all(&answer).await?;
+                    if let Some(response) = self.handle_message(&message)? {
+                        writer.write_all(&response).await?;
                     }
-                    reading = Box::pin(read_on(reader));
+                    reading = Box::pin(read_owned(reader));
                 }
                 _at = tick.tick() => {
                     let alarms = self.alarms.list();
-                    for (row, alarm) in (1..).zip(&alarms).filter(|(_, alarm)| !told.contains(&alarm.key_of_cause())) {
-                        writer.write_all(&trap(alarm, row, session)?).await?;
+                    for (row, alarm) in (1..).zip(&alarms) {
+                        if !reported.contains(&alarm.key_of_cause()) {
+                            writer.write_all(&encode_trap(alarm, row, session)?).await?;
+                        }
                     }
-                    *told = alarms.iter().map(Alarm::key_of_cause).collect();
+                    *reported = alarms.iter().map(Alarm::key_of_cause).collect();
                 }
             }
         }
     }
 
-    /// `None` if the message needs no answer.
-    fn answer_snmp(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    /// Returns the encoded response, or `None` if the message needs no response.
+    fn handle_message(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let header = Header::from_bytes(message)?;
         let mut response = Response::from_header(&header);
         #[expect(
@@ -262,26 +277,26 @@ impl SnmpAgent {
         )]
         match header.ty {
             Type::Get => {
-                response.vb = Some(VarBindList(answer(
-                    &self.snmp_tree(),
+                response.vb = Some(VarBindList(resolve_ranges(
+                    &self.object_tree(),
                     &header.ty,
                     &Get::from_bytes(message)?.sr.0,
                 )))
             }
             Type::GetNext => {
-                response.vb = Some(VarBindList(answer(
-                    &self.snmp_tree(),
+                response.vb = Some(VarBindList(resolve_ranges(
+                    &self.object_tree(),
                     &header.ty,
                     &GetNext::from_bytes(message)?.sr.0,
                 )));
             }
             Type::GetBulk => {
-                response.vb = Some(VarBindList(answer_bulk(
-                    &self.snmp_tree(),
+                response.vb = Some(VarBindList(resolve_bulk(
+                    &self.object_tree(),
                     &GetBulk::from_bytes(message)?,
                 )))
             }
-            // Nothing here can be set.
+            // All objects are read-only.
             Type::TestSet => {
                 (response.res_error, response.res_index) = (ResError::RequestDenied, 1)
             }
@@ -289,64 +304,68 @@ impl SnmpAgent {
             Type::Close => return Err(io::Error::other("it closed the session")),
             _ => {}
         }
+
         response.to_bytes().map(Some)
     }
 
-    /// All objects, by OID.
-    fn snmp_tree(&self) -> Tree {
+    /// Returns the current values of all objects, by OID.
+    fn object_tree(&self) -> ObjectTree {
         let status = self.status.view();
-        let mut tree = Tree::new();
+        let mut tree = ObjectTree::new();
         let mut put =
-            |behind: &[u32], value| drop(tree.insert([&ROOT[..], behind].concat(), value));
-        put(&[1, 0], text(&status.name));
-        put(&[2, 0], text(&status.release));
+            |suffix: &[u32], value| drop(tree.insert([&ROOT[..], suffix].concat(), value));
+
+        put(&[1, 0], display_string(&status.name));
+        put(&[2, 0], display_string(&status.release));
         put(&[3, 0], gauge(status.survives.machines as u64));
         put(&[4, 0], gauge(status.alarms.len() as u64));
         put(&[5, 0], Value::Counter64(self.telemetry.requests_total()));
         put(&[6, 0], gauge(status.disk.free >> 20));
         put(&[7, 0], gauge(status.disk.total >> 20));
+
         for member in self.membership.list() {
             let row = u32::try_from(member.id.0).unwrap_or(u32::MAX);
-            put(&[8, 1, 2, row], text(&member.name));
-            put(&[8, 1, 3, row], text(&member.state));
-            put(&[8, 1, 4, row], text(&member.reason));
+            put(&[8, 1, 2, row], display_string(&member.name));
+            put(&[8, 1, 3, row], display_string(&member.state));
+            put(&[8, 1, 4, row], display_string(&member.reason));
         }
+
         for (row, alarm) in (1..).zip(&status.alarms) {
-            put(&[9, 1, 2, row], text(&alarm.code));
-            put(
-                &[9, 1, 3, row],
-                Value::Integer(if alarm.severity == Severity::Critical {
-                    1
-                } else {
-                    2
-                }),
-            );
-            put(&[9, 1, 4, row], text(&alarm.text));
-            put(&[9, 1, 5, row], text(&alarm.to_do));
+            let severity = if alarm.severity == Severity::Critical {
+                1
+            } else {
+                2
+            };
+            put(&[9, 1, 2, row], display_string(&alarm.code));
+            put(&[9, 1, 3, row], Value::Integer(severity));
+            put(&[9, 1, 4, row], display_string(&alarm.text));
+            put(&[9, 1, 5, row], display_string(&alarm.to_do));
         }
         tree
     }
 }
 
-async fn open(master: &Path) -> io::Result<(UnixStream, u32)> {
+/// Connects to `snmpd` and opens a session. Returns the stream and the session's id.
+async fn open_session(master: &Path) -> io::Result<(UnixStream, u32)> {
     let mut stream = UnixStream::connect(master).await?;
     stream
-        .write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?)
+        .write_all(&Open::new(to_agentx_id(&ROOT)?, "ringfort").to_bytes()?)
         .await?;
-    let session = Response::from_bytes(&read(&mut stream).await?)?
+    let session = Response::from_bytes(&read_message(&mut stream).await?)?
         .header
         .session_id;
     Ok((stream, session))
 }
 
-pub(crate) async fn try_master(master: &Path) -> Result<String, String> {
-    open(master)
+pub(crate) async fn test_master(master: &Path) -> Result<String, String> {
+    open_session(master)
         .await
         .map(|_| "snmpd answers".to_owned())
-        .map_err(|error| explained(master, &error))
+        .map_err(|error| describe_error(master, &error))
 }
 
-fn explained(master: &Path, error: &io::Error) -> String {
+/// Describes a failed connection, with advice if the cause is a common one.
+fn describe_error(master: &Path, error: &io::Error) -> String {
     let advice = [
         (
             io::ErrorKind::PermissionDenied,
@@ -365,44 +384,47 @@ fn explained(master: &Path, error: &io::Error) -> String {
     format!("{}: {error}{advice}", master.display())
 }
 
-/// `row` is the alarm's row in the table of alarms.
-fn trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
+/// Encodes the trap for an alarm. `row` is the alarm's row in the table of alarms.
+fn encode_trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
     let column = |column: u32, value| {
         Ok::<_, io::Error>(VarBind {
-            name: id(&[&ROOT[..], &[9, 1, column, row]].concat())?,
+            name: to_agentx_id(&[&ROOT[..], &[9, 1, column, row]].concat())?,
             data: value,
         })
     };
     let vb = vec![
         VarBind {
-            name: id(&TRAP_OID)?,
-            data: Value::ObjectIdentifier(id(&TRAP)?),
+            name: to_agentx_id(&TRAP_OID)?,
+            data: Value::ObjectIdentifier(to_agentx_id(&ALARM_TRAP)?),
         },
-        column(2, text(alarm.code.name()))?,
-        column(4, text(&alarm.text))?,
-        column(5, text(&alarm.to_do))?,
+        column(2, display_string(alarm.code.name()))?,
+        column(4, display_string(&alarm.text))?,
+        column(5, display_string(&alarm.to_do))?,
     ];
+
     let mut notify = Notify::new(VarBindList(vb));
     notify.header.session_id = session;
     notify.to_bytes()
 }
 
-async fn read_on(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
-    let message = read(&mut reader).await?;
+/// Reads one message and returns the reader with it, so that the future borrows nothing.
+async fn read_owned(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
+    let message = read_message(&mut reader).await?;
     Ok((reader, message))
 }
 
-async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let mut message = vec![0; HEAD_BYTES];
+async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; HEADER_BYTES];
     stream.read_exact(&mut message).await?;
     let length =
         usize::try_from(Header::from_bytes(&message)?.payload_length).unwrap_or(usize::MAX);
     if length > MESSAGE_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    message.resize(HEAD_BYTES + length, 0);
+
+    message.resize(HEADER_BYTES + length, 0);
     stream
-        .read_exact(message.get_mut(HEAD_BYTES..).unwrap_or_default())
+        .read_exact(message.get_mut(HEADER_BYTES..).unwrap_or_default())
         .await?;
     Ok(message)
 }
@@ -412,36 +434,37 @@ mod tests {
     use agentx::encodings::{SearchRange, Value};
     use agentx::pdu::Type;
 
-    use super::{Tree, answer, gauge, id, name_of};
+    use super::{ObjectTree, from_agentx_id, gauge, resolve_ranges, to_agentx_id};
 
     #[test]
     fn a_walk_finds_everything_in_order_and_ends() {
-        let tree = Tree::from([
+        let tree = ObjectTree::from([
             (vec![1, 3, 2], gauge(1)),
             (vec![1, 3, 10], gauge(2)),
             (vec![1, 4], gauge(3)),
         ]);
-        let end = id(&[1, 4]).unwrap();
-        let mut at = id(&[1, 3]).unwrap();
+        let end = to_agentx_id(&[1, 4]).unwrap();
+        let mut at = to_agentx_id(&[1, 3]).unwrap();
         let mut found = Vec::new();
         loop {
-            let [next] = answer(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())])
-                .try_into()
-                .unwrap();
+            let [next] =
+                resolve_ranges(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())])
+                    .try_into()
+                    .unwrap();
             if next.data == Value::EndOfMibView {
                 break;
             }
-            found.push(name_of(&next.name));
+            found.push(from_agentx_id(&next.name));
             at = next.name;
         }
         assert_eq!(found, [vec![1, 3, 2], vec![1, 3, 10]]);
         let get = |name: &[u32]| {
-            answer(
+            resolve_ranges(
                 &tree,
                 &Type::Get,
                 &[SearchRange::new(
-                    id(name).unwrap(),
-                    id(&[]).unwrap_or_default(),
+                    to_agentx_id(name).unwrap(),
+                    to_agentx_id(&[]).unwrap_or_default(),
                 )],
             )
         };

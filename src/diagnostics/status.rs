@@ -37,15 +37,16 @@ pub struct Status {
     pub release: String,
     pub commit: String,
     pub worker_pid: u32,
-    /// `yes`, `draining` or `recovering`.
+    /// Whether the node serves requests: `yes`, `draining` or `recovering`.
     #[schemars(transform = schema::one_of(&["yes", "draining", "recovering"]))]
     pub serving: String,
-    /// Where devices and programs reach it.
+    /// The addresses at which devices and programs reach the node.
     pub addresses: Vec<String>,
-    /// It listens on loopback only: devices on other machines cannot reach it.
+    /// Whether the node listens on loopback only, so that devices on other machines cannot reach
+    /// it.
     #[serde(default)]
     pub loopback_only: bool,
-    /// The cluster is a restored copy, which contacts no server until `POST /v1/promote`.
+    /// Whether the cluster is a restored copy, which contacts no server until `POST /v1/promote`.
     #[serde(default)]
     pub restored_copy: bool,
     pub uptime_s: u64,
@@ -68,7 +69,7 @@ pub struct ControlView {
     pub term: u64,
     /// Log entries applied to this node's copy.
     pub applied: u64,
-    /// Rises when the control group is recovered from a survivor.
+    /// A number that rises when the control group is recovered from a survivor.
     pub generation: u64,
     /// Milliseconds since contact with a leader that a majority supports. Null if there was none
     /// since the start.
@@ -79,7 +80,7 @@ pub struct ControlView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RingCounts {
     pub version: u64,
-    /// Nodes that are to own data.
+    /// The nodes to which the layout assigns data.
     pub nodes: Vec<u64>,
     /// Partitions whose owners are changing.
     pub moving: usize,
@@ -91,12 +92,12 @@ pub struct RingCounts {
     pub merged_bytes: u64,
 }
 
-/// All in bytes.
+/// The space on the node's data disk, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     pub free: u64,
     pub total: u64,
-    /// Kept free of new data.
+    /// The space that is kept free of new data.
     pub reserve: u64,
     pub index: u64,
 }
@@ -112,6 +113,7 @@ pub struct JournalCounts {
     pub overlay_bytes: u64,
 }
 
+/// Collects this node's status and metrics from its subsystems.
 pub struct StatusReporter {
     addresses: Arc<Addresses>,
     cluster: Arc<Cluster>,
@@ -167,7 +169,7 @@ impl StatusReporter {
     fn ring_counts(&self) -> RingCounts {
         let state = self.control.state();
         let layout = &state.layout;
-        let behind = |assignment: &Assignment| {
+        let is_behind = |assignment: &Assignment| {
             assignment
                 .lists()
                 .any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
@@ -175,6 +177,7 @@ impl StatusReporter {
         let Progress {
             partitions, bytes, ..
         } = self.handoff.progress();
+
         RingCounts {
             version: layout.version,
             nodes: layout.nodes.keys().map(|node| node.0).collect(),
@@ -184,7 +187,7 @@ impl StatusReporter {
                 .count(),
             behind: layout
                 .assignments()
-                .filter(|(_, assignment)| behind(assignment))
+                .filter(|(_, assignment)| is_behind(assignment))
                 .count(),
             to_merge: partitions,
             merged_bytes: bytes,
@@ -251,7 +254,7 @@ impl StatusReporter {
         }
     }
 
-    /// The text of `/metrics`.
+    /// Renders the node's metrics in Prometheus format, for `/metrics`.
     pub fn metrics(&self) -> String {
         let status = self.view();
         let mut gauges = self.node_gauges(&status);
@@ -267,6 +270,7 @@ impl StatusReporter {
         let up = members()
             .filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node))
             .count();
+
         gauges.extend([
             gauge(
                 "ringfort_members",
@@ -290,11 +294,12 @@ impl StatusReporter {
                 .iter()
                 .flat_map(|subsystem| subsystem.gauges()),
         );
+
         let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
         [
             self.telemetry.prometheus_metrics(&gauges),
             self.refusals.render_prometheus(),
-            by_code(&status.alarms),
+            render_alarm_counts(&status.alarms),
             process,
         ]
         .concat()
@@ -372,8 +377,9 @@ fn gauge(name: &'static str, help: &'static str, value: u64) -> Gauge {
     Gauge { name, help, value }
 }
 
-/// Every code has a row, so that a rule can tell a cleared alarm from a misspelt one.
-fn by_code(alarms: &[AlarmDocument]) -> String {
+/// Renders the number of alarms for each code. Every code has a row, so that an alerting rule can
+/// distinguish a cleared alarm from a misspelt code.
+fn render_alarm_counts(alarms: &[AlarmDocument]) -> String {
     const NAME: &str = "ringfort_alarms_raised";
     let row = |code: Code| {
         let count = alarms

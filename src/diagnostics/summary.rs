@@ -38,10 +38,11 @@ use ringfort_runtime::{Runtime, worker};
 
 const FORMAT: u32 = 1;
 pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
-/// Crashes leave this much of a summary to the other fields, which are bounded far below it.
+/// The limit on the crashes in a summary. It leaves 16 KiB to the other fields, whose own limits
+/// add up to far less.
 const CRASHES_BYTES_MAX: usize = SUMMARY_BYTES_MAX - 16 * 1024;
 const CRASHES_MAX: usize = 100;
-/// This drops the generic parameters of a long frame.
+/// The limit on one stack frame. It cuts off the generic parameters of a long function name.
 const FRAME_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -58,18 +59,18 @@ pub struct Summary {
     /// The verdict of the overview.
     pub health: verdict::State,
     pub target: String,
-    /// The releases that its machines run, oldest first.
+    /// The releases that the site's machines run, oldest first.
     pub releases: Vec<String>,
     pub app: Option<AppSummary>,
     /// Null in the bundle of a machine that fails at every start.
     pub details: Option<ClusterDetails>,
-    /// Each code once.
+    /// The raised alarms, with one entry for each code.
     pub alarms: Vec<AlarmSummary>,
-    /// The latest first.
+    /// The groups of crashes, the latest first.
     pub crashes: Vec<CrashGroup>,
-    /// Versions that have failed here or were rolled back.
+    /// The versions that have failed at the site or were rolled back.
     pub rolled_back: Vec<VersionId>,
-    /// Null in a bundle.
+    /// The details for the hub. Null in a bundle.
     pub check_in: Option<CheckInDetails>,
 }
 
@@ -78,7 +79,7 @@ pub struct AppSummary {
     pub name: String,
     pub version: String,
     pub sha256: String,
-    /// Whether it would still be rolled back by itself.
+    /// Whether a failure would still roll this version back automatically.
     pub is_on_trial: bool,
 }
 
@@ -87,9 +88,9 @@ pub struct ClusterDetails {
     pub level: u8,
     pub machines: usize,
     pub machines_up: usize,
-    /// How many machines it can lose at once.
+    /// How many machines the cluster can lose at once.
     pub survives: u64,
-    /// Of the fullest disk.
+    /// The used share of the fullest disk.
     pub disk_used_percent: Option<u64>,
     pub availability_percent: f64,
     /// The newest automatic backup on a machine that is up, or in S3.
@@ -102,7 +103,7 @@ pub struct ClusterDetails {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateSummary {
     pub release: String,
-    /// As in `GET /v1/update`.
+    /// The state of the update, as in `GET /v1/update`.
     pub state: String,
 }
 
@@ -144,7 +145,7 @@ pub struct CheckInDetails {
     pub requests: Vec<RequestOutcome>,
     /// Whether the site would install an offer in the response by itself.
     pub installs_now: bool,
-    /// Offers that it does not install by itself.
+    /// The offers that the site does not install by itself.
     pub skipped: Vec<VersionId>,
 }
 
@@ -181,7 +182,7 @@ impl Summary {
                 code: "crash_loop".to_owned(),
                 severity: Severity::Critical,
             }],
-            crashes: within_limit(crashes),
+            crashes: truncate_to_limit(crashes),
             rolled_back: Vec::new(),
             check_in: None,
         }
@@ -239,7 +240,7 @@ impl Summaries {
         }
     }
 
-    /// The summary without [`Summary::check_in`].
+    /// Collects the summary, except for [`Summary::check_in`].
     pub async fn collect(&self) -> Summary {
         let (health, details, crashes) =
             tokio::join!(self.verdicts.state(), self.details(), self.crashes());
@@ -288,15 +289,13 @@ impl Summaries {
         }
     }
 
-    /// The bytes that are sent. Fails if they contain a secret of this cluster.
+    /// Encodes a summary for sending. Fails if it contains a secret of this cluster.
     pub async fn encode(&self, summary: &Summary) -> Result<Vec<u8>, NodeError> {
         let bytes = serde_json::to_vec(summary)
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
-        let (data, state, settings) = (
-            self.disk.dir().to_owned(),
-            self.control.state(),
-            self.configuration.now(),
-        );
+        let data = self.disk.dir().to_owned();
+        let state = self.control.state();
+        let settings = self.configuration.now();
 
         let scan = move || match Secrets::of_node(&data, &state, &settings).find(&bytes) {
             Some(what) => Err(NodeError::Unsuitable(format!(
@@ -312,10 +311,10 @@ impl Summaries {
             self.availability.recent_view(),
             self.backups.cluster_status()
         );
-        let on_disks = backups
+        let local_backups_ms = backups
             .iter()
             .filter_map(|machine| time::parse_rfc3339(&machine.backups.first()?.at));
-        let last_backup_ms = on_disks
+        let last_backup_ms = local_backups_ms
             .chain([self.s3_backups.announcement().newest_ms])
             .filter(|ms| *ms > 0)
             .max();
@@ -323,8 +322,9 @@ impl Summaries {
         let mut members = self.membership.list();
         members.retain(|member| member.part != MemberState::Removed);
         let disks = members.iter().filter_map(|member| member.figures.as_ref());
-        let used_percents = disks.filter_map(|it| {
-            (it.disk_total.saturating_sub(it.disk_free) * 100).checked_div(it.disk_total)
+        let used_percents = disks.filter_map(|figures| {
+            (figures.disk_total.saturating_sub(figures.disk_free) * 100)
+                .checked_div(figures.disk_total)
         });
 
         let update = self
@@ -363,7 +363,7 @@ impl Summaries {
                 group.frames = frames_of(&report);
             }
         }
-        within_limit(groups)
+        truncate_to_limit(groups)
     }
 }
 
@@ -403,7 +403,7 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
 
         if let Some(group) = groups
             .iter_mut()
-            .find(|it| it.fingerprint == fingerprint && it.version == version)
+            .find(|group| group.fingerprint == fingerprint && group.version == version)
         {
             group.count = group.count.saturating_add(count);
             // Times in RFC 3339 and UTC sort as text.
@@ -433,7 +433,7 @@ fn frames_of(report: &Report) -> Vec<String> {
 }
 
 /// Drops the oldest groups that do not fit.
-fn within_limit(groups: Vec<CrashGroup>) -> Vec<CrashGroup> {
+fn truncate_to_limit(groups: Vec<CrashGroup>) -> Vec<CrashGroup> {
     let mut bytes = 0;
     let fits = |group: &CrashGroup| {
         bytes += serde_json::to_vec(group).map_or(CRASHES_BYTES_MAX, |json| json.len() + 1);

@@ -3,8 +3,8 @@
 //! uses no network or store, and a thread only to unwind stacks.
 //!
 //! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next
-//! worker starts (ADR 26). If every start fails, the previous release takes over while the way back
-//! is open. Otherwise a rescue console replaces the worker (see `rescue`).
+//! worker starts (ADR 26). If every start fails, the previous release takes over, provided that a
+//! rollback is still possible. Otherwise a rescue console replaces the worker (see `rescue`).
 
 use std::ffi::OsString;
 use std::io;
@@ -40,17 +40,18 @@ pub mod service;
 mod watch;
 
 use marker::Marker;
-use service::Beat;
+use service::SystemdWatchdog;
 use watch::{LastExit, WatchedWorker};
 
-/// Tells a supervisor to die with the process that started it (`ringfort dev`).
+/// The environment variable that makes a supervisor die with the process that started it (`ringfort
+/// dev`).
 pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
 
-/// Bytes of the last crash's reason, so that the whole text fits into an alarm.
+/// The limit on the last crash's reason, so that the whole text of a fall-back fits into an alarm.
 const FALL_BACK_REASON_BYTES: usize = 300;
 
-/// Concurrent crash senders. Each ends by itself after a timeout.
-const CRASH_SENDERS: usize = 8;
+/// The limit on concurrent crash senders. Each of them exits by itself after a timeout.
+const CRASH_SENDERS_MAX: usize = 8;
 
 /// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status.
 /// Workers get `environment` in addition to that of this process.
@@ -66,39 +67,40 @@ pub async fn run(
         data,
         logs,
         signals: Signals::new()?,
-        marker: Marker::of(data),
+        marker: Marker::open(data),
         crash_senders: Vec::new(),
-        lives: Lives::default(),
-        left: None,
-        refused: None,
+        restarts: Lives::default(),
+        last_exit: None,
+        refused_start_report: None,
     };
-    let _as_long_as_this_runs = Beat::begin();
+
+    let _watchdog = SystemdWatchdog::start_feeding();
     loop {
-        let over = match supervisor.run_worker().await? {
-            // The previous release may be able to read what this one takes for damage. That is too
-            // little evidence to roll back the other machines.
-            WorkerEnd::Over(code)
+        let exit_code = match supervisor.run_worker().await? {
+            // The previous release may be able to read data that this one considers damaged. That
+            // is too little evidence to roll back the other machines too.
+            AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && fall_back(data, "could not read its data", supervisor.last_reason()) =>
             {
                 None
             }
-            WorkerEnd::Over(code) => Some(code),
-            WorkerEnd::Ended(Next::Again(pause)) => supervisor.rest(pause).await,
-            WorkerEnd::Ended(Next::Rescue)
+            AfterExit::Exit(code) => Some(code),
+            AfterExit::Restart(Next::Again(pause)) => supervisor.pause_before_restart(pause).await,
+            AfterExit::Restart(Next::Rescue)
                 if fall_back(data, CRASH_LOOP, supervisor.last_reason()) =>
             {
                 None
             }
-            WorkerEnd::Ended(Next::Rescue) => supervisor.rescue().await,
+            AfterExit::Restart(Next::Rescue) => supervisor.rescue().await,
         };
-        let over = over.or_else(|| {
-            supervisor
-                .has_fallen_back()
-                .then_some(Exit::Switched.code())
-        });
-        if let Some(code) = over {
-            if let Some(report) = supervisor.refused.take() {
+        let exit_code = match exit_code {
+            None if supervisor.has_fallen_back() => Some(Exit::Switched.code()),
+            code => code,
+        };
+
+        if let Some(code) = exit_code {
+            if let Some(report) = supervisor.refused_start_report.take() {
                 refused_start::deliver_report(data, report).await;
             }
             supervisor.await_crash_senders().await;
@@ -107,11 +109,12 @@ pub async fn run(
     }
 }
 
-enum WorkerEnd {
+/// What the supervisor does after a worker has exited.
+enum AfterExit {
     /// The supervisor exits with this status.
-    Over(u8),
-    /// Another worker may do better.
-    Ended(Next),
+    Exit(u8),
+    /// A new worker may succeed. It starts after a pause, or after the rescue console.
+    Restart(Next),
 }
 
 struct Supervisor<'a> {
@@ -124,36 +127,40 @@ struct Supervisor<'a> {
     signals: Signals,
     marker: Marker,
     crash_senders: Vec<Child>,
-    lives: Lives,
-    left: Option<LastExit>,
-    /// The report of a worker that ended before it held the directory and has no successor.
-    refused: Option<Report>,
+    restarts: Lives,
+    /// The last unclean exit of a worker.
+    last_exit: Option<LastExit>,
+    /// The report of a worker that exited before it locked the data directory, and that is not
+    /// restarted.
+    refused_start_report: Option<Report>,
 }
 
 impl Supervisor<'_> {
-    /// Runs one worker to its end.
-    async fn run_worker(&mut self) -> io::Result<WorkerEnd> {
+    /// Runs one worker until it exits, and reports an unclean exit.
+    async fn run_worker(&mut self) -> io::Result<AfterExit> {
         let mut watched = WatchedWorker::new(self.data);
-        let mut worker = watched.start(|buffers| self.start(buffers))?;
-        let (status, asked_to_stop) = self.until_end(&mut worker, &mut watched).await?;
-        let code = final_code(status, asked_to_stop);
-        let in_order = code
+        let mut worker = watched.start(|buffers| self.spawn_worker(buffers))?;
+        let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched).await?;
+
+        let code = final_code(status, stop_requested);
+        let is_clean = code
             .is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
-            || asked_to_stop && is_told_to_stop(status);
-        let life = match code {
-            Some(code) => WorkerEnd::Over(code),
-            None => WorkerEnd::Ended(self.next(&watched)),
+            || stop_requested && is_killed_by_stop_signal(status);
+        let after_exit = match code {
+            Some(code) => AfterExit::Exit(code),
+            None => AfterExit::Restart(self.decide_restart(&watched)),
         };
-        if in_order {
+
+        if is_clean {
             self.marker.remove();
         } else {
             tracing::error!(%status, "the worker ended");
-            self.note_end(&mut watched, status, asked_to_stop, &life);
+            self.report_exit(&mut watched, status, stop_requested, &after_exit);
         }
-        Ok(life)
+        Ok(after_exit)
     }
 
-    fn start(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
+    fn spawn_worker(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = Command::new(program::own()?);
         command
             .args(self.arguments)
@@ -166,82 +173,88 @@ impl Supervisor<'_> {
         command.spawn()
     }
 
-    fn next(&mut self, watched: &WatchedWorker) -> Next {
+    /// Counts an unclean exit, and decides between a restart and the rescue console.
+    fn decide_restart(&mut self, watched: &WatchedWorker) -> Next {
         match self
-            .lives
-            .ended(watched.lived(), WallTime::now().as_millis())
+            .restarts
+            .ended(watched.uptime(), WallTime::now().as_millis())
         {
-            // Another process holds the directory and its addresses.
-            Next::Rescue if !watched.holds() && self.is_in_use() => {
-                Next::Again(rescue_rules::pause(self.lives.ends()))
+            // Another process holds the data directory and the node's addresses, so a rescue
+            // console could not serve either.
+            Next::Rescue if !watched.holds_data_dir() && self.is_data_dir_locked() => {
+                Next::Again(rescue_rules::pause(self.restarts.ends()))
             }
             next @ (Next::Again(_) | Next::Rescue) => next,
         }
     }
 
-    /// Stores the report about an end, and has it sent to other nodes.
-    fn note_end(
+    /// Stores the report about an unclean exit, and starts sending it to other nodes.
+    fn report_exit(
         &mut self,
         watched: &mut WatchedWorker,
         status: ExitStatus,
-        asked_to_stop: bool,
-        life: &WorkerEnd,
+        stop_requested: bool,
+        after_exit: &AfterExit,
     ) {
-        // Report a refused start only for the first worker, because peers know the cause of an end
-        // that follows another. Do not report bad data: the identity may belong to another node.
-        let is_first = self.left.is_none() && !watched.holds();
-        let is_refused =
-            is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
-        let may_write =
-            watched.holds() || matches!(life, WorkerEnd::Ended(_)) && watched.may_write();
-        let Some(mut report) = watched.report(status, asked_to_stop) else {
+        // Report a refused start only for the first worker, because peers already know the cause of
+        // an exit that follows another. Do not report bad data, because the identity may belong to
+        // another node.
+        let is_first = self.last_exit.is_none() && !watched.holds_data_dir();
+        let is_refused = is_first
+            && matches!(after_exit, AfterExit::Exit(code) if *code != Exit::BadData.code());
+        let may_write = watched.holds_data_dir()
+            || matches!(after_exit, AfterExit::Restart(_)) && watched.may_write();
+
+        let Some(mut report) = watched.exit_report(status, stop_requested) else {
             return;
         };
-        report.rescue = matches!(life, WorkerEnd::Ended(Next::Rescue)) && !may_fall_back(self.data);
+        report.rescue =
+            matches!(after_exit, AfterExit::Restart(Next::Rescue)) && !may_fall_back(self.data);
         if is_refused {
-            self.refused = Some(report.clone());
+            self.refused_start_report = Some(report.clone());
         }
+
         // Retries from the rescue console that fail as before would push out the reports of the
         // first failures.
-        let known = self
-            .left
-            .take()
-            .filter(|left| self.lives.ends() > RESCUE_AFTER_ENDS && left.is_of(&report));
-        let mut left = match known {
-            Some(left) => left.once_more(&report),
+        let repeated = self.last_exit.take().filter(|last_exit| {
+            self.restarts.ends() > RESCUE_AFTER_ENDS && last_exit.has_same_cause(&report)
+        });
+        let mut last_exit = match repeated {
+            Some(last_exit) => last_exit.record_repeat(&report),
             // A report without a node could not be attributed.
             None => {
-                let is_named = report.node != NodeId(0);
-                watched.keep(report, may_write && is_named)
+                let has_node_id = report.node != NodeId(0);
+                watched.store_report(report, may_write && has_node_id)
             }
         };
+
         if may_write {
-            // A later start that found the marker would report the same end again.
+            // A later start that found the marker would report the same exit again.
             self.marker.remove();
-            left.new
-                .take()
-                .iter()
-                .for_each(|report| self.start_crash_sender(report));
+            if let Some(report) = last_exit.unsent_report.take() {
+                self.start_crash_sender(&report);
+            }
         }
-        self.left = Some(left);
+        self.last_exit = Some(last_exit);
     }
 
     fn last_reason(&self) -> &str {
-        self.left
+        self.last_exit
             .as_ref()
-            .map_or("no report could be made", |left| &left.end.reason)
+            .map_or("no report could be made", |last_exit| &last_exit.end.reason)
     }
 
-    /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can
-    /// start the other release.
+    /// Whether the machine has fallen back from this release, perhaps on an operator's order in the
+    /// rescue console. It is false without a launcher, because only a launcher can start the other
+    /// release.
     fn has_fallen_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE).is_some()
             && Slots::read(self.data).has_left(release::own())
     }
 
     /// Pauses between two workers. Returns the exit status if a stop is requested.
-    async fn rest(&mut self, pause: Duration) -> Option<u8> {
-        let ends_in_a_row = self.lives.ends();
+    async fn pause_before_restart(&mut self, pause: Duration) -> Option<u8> {
+        let ends_in_a_row = self.restarts.ends();
         tracing::error!(
             pause_ms = time::millis(pause),
             ends_in_a_row,
@@ -249,47 +262,53 @@ impl Supervisor<'_> {
         );
         tokio::select! {
             () = tokio::time::sleep(pause) => None,
-            _stop = self.signals.stop() => Some(Exit::Ok.code()),
+            _stop = self.signals.stop_requested() => Some(Exit::Ok.code()),
         }
     }
 
-    /// Waits for the worker's end. Also returns whether a stop was requested before it.
-    async fn until_end(
+    /// Monitors the worker and forwards signals until it exits. Returns its exit status, and
+    /// whether a stop was requested before the exit.
+    async fn wait_for_exit(
         &mut self,
         worker: &mut Child,
         watched: &mut WatchedWorker,
     ) -> io::Result<(ExitStatus, bool)> {
-        let mut asked_to_stop = false;
+        let mut stop_requested = false;
         let mut tick = tokio::time::interval(SUPERVISOR_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let signal = tokio::select! {
                 biased;
-                status = worker.wait() => return Ok((status?, asked_to_stop)),
+                status = worker.wait() => return Ok((status?, stop_requested)),
                 // A terminal signals both processes. The worker tolerates the second signal.
                 signal = self.signals.next() => signal,
                 _at = tick.tick() => {
-                    self.crash_senders.retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
+                    self.reap_crash_senders();
+
                     let pid = worker.id().unwrap_or(0);
-                    let found = self.marker.note_holding(watched.holds(), pid, self.data);
-                    found.iter().for_each(|report| self.start_crash_sender(report));
-                    watched.pass_on(self.logs);
-                    match watched.look(pid) {
-                        Some(signal) => {
-                            watched.hang().iter().for_each(|report| self.start_crash_sender(report));
-                            signal
-                        }
-                        None => continue,
+                    let previous_run_report = self.marker.write_if_locked(watched.holds_data_dir(), pid, self.data);
+                    if let Some(report) = &previous_run_report {
+                        self.start_crash_sender(report);
                     }
+                    watched.forward_logs(self.logs);
+
+                    let Some(signal) = watched.check(pid) else {
+                        continue;
+                    };
+                    if let Some(report) = watched.hang_report() {
+                        self.start_crash_sender(&report);
+                    }
+                    signal
                 }
             };
-            asked_to_stop |= signal == Signal::TERM;
+
+            stop_requested |= signal == Signal::TERM;
             let pid = worker
                 .id()
                 .and_then(|id| i32::try_from(id).ok())
                 .and_then(Pid::from_raw);
             if let Some(pid) = pid {
-                // It may have just ended, and `wait` reports that next.
+                // The worker may have just exited, in which case `wait` reports that next.
                 let _ended = rustix::process::kill_process(pid, signal);
             }
         }
@@ -298,13 +317,15 @@ impl Supervisor<'_> {
     /// Sends a report to other nodes. If no process can be started, the next worker delivers it,
     /// provided that it is on disk.
     fn start_crash_sender(&mut self, report: &Report) {
-        if self.crash_senders.len() >= CRASH_SENDERS {
+        if self.crash_senders.len() >= CRASH_SENDERS_MAX {
             return;
         }
+
         let parcel = flight::parcel(&report.encode());
         // A limit on file sizes also applies to shared memory.
         let parcel =
             parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
+
         let started = program::own().and_then(|binary| {
             Command::new(binary)
                 .args(self.arguments)
@@ -322,46 +343,52 @@ impl Supervisor<'_> {
         }
     }
 
-    /// No worker follows, so give running crash senders time to finish.
+    fn reap_crash_senders(&mut self) {
+        self.crash_senders
+            .retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
+    }
+
+    /// Gives the running crash senders time to finish, because no worker follows that could deliver
+    /// their reports.
     async fn await_crash_senders(&mut self) {
-        let all = async {
+        let wait_for_all = async {
             for crash_sender in &mut self.crash_senders {
                 let _ended = crash_sender.wait().await;
             }
         };
-        let _late = tokio::time::timeout(CRASH_SENDER_BUDGET, all).await;
+        let _elapsed = tokio::time::timeout(CRASH_SENDER_BUDGET, wait_for_all).await;
     }
 }
 
-/// A full disk is not the release's fault.
+/// Whether a rollback is possible and could help. It cannot help on a full disk, which is not the
+/// release's fault.
 fn may_fall_back(data: &Path) -> bool {
     slots::rollback_release(data).is_some()
         && !DataLocation {
             data: data.to_owned(),
             reserve: 0,
         }
-        .lacks_room()
+        .is_short_of_space()
 }
 
-/// Makes the previous release the next one, if the way back is open. `what` says what the release
-/// did, and `last` why its last start ended.
+/// Selects the previous release for the next start if a rollback is possible, and returns whether
+/// it did. `failure` describes what this release did, and `last_reason` why its last start failed.
 #[must_use]
-pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
+pub fn fall_back(data: &Path, failure: &str, last_reason: &str) -> bool {
     if !may_fall_back(data) {
         return false;
     }
-    match slots::fall_back(
-        data,
-        &format!(
-            "it {what} ({})",
-            crash::line(last.to_owned(), FALL_BACK_REASON_BYTES)
-        ),
-    ) {
+
+    let reason = format!(
+        "it {failure} ({})",
+        crash::line(last_reason.to_owned(), FALL_BACK_REASON_BYTES)
+    );
+    match slots::fall_back(data, &reason) {
         Ok(Some(previous)) => {
             tracing::error!(
                 previous,
-                last,
-                "this release {what}; the previous one takes over"
+                last = last_reason,
+                "this release {failure}; the previous one takes over"
             );
             true
         }
@@ -379,19 +406,21 @@ pub fn is_crash(status: ExitStatus) -> bool {
 }
 
 /// Whether a stop signal killed the process before it had installed its handler.
-fn is_told_to_stop(status: ExitStatus) -> bool {
+fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
     use std::os::unix::process::ExitStatusExt;
-    let asks = [Signal::TERM, Signal::INT].map(Signal::as_raw);
-    status.signal().is_some_and(|signal| asks.contains(&signal))
+    let stop_signals = [Signal::TERM, Signal::INT].map(Signal::as_raw);
+    status
+        .signal()
+        .is_some_and(|signal| stop_signals.contains(&signal))
 }
 
-/// The supervisor's exit status, or `None` if a new worker may do better.
-fn final_code(status: ExitStatus, asked_to_stop: bool) -> Option<u8> {
+/// Returns the supervisor's exit status, or `None` if a new worker may succeed.
+fn final_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
         // A stop that arrives during a switch applies to all releases.
-        Some(Exit::Switched) if asked_to_stop => Some(Exit::Ok.code()),
-        // Wrong options, wrong rights, damaged data: the next start would find the same.
+        Some(Exit::Switched) if stop_requested => Some(Exit::Ok.code()),
+        // The next start would meet the same wrong options, missing rights or damaged data.
         Some(
             exit @ (Exit::Ok
             | Exit::Switched
@@ -405,10 +434,11 @@ fn final_code(status: ExitStatus, asked_to_stop: bool) -> Option<u8> {
         Some(
             Exit::CheckFailed | Exit::CheckWarned | Exit::Internal | Exit::Io | Exit::TryAgain,
         )
-        | None => asked_to_stop.then(|| code.unwrap_or(Exit::Internal).code()),
+        | None => stop_requested.then(|| code.unwrap_or(Exit::Internal).code()),
     }
 }
 
+/// The signals that a supervisor or launcher receives on behalf of its child.
 pub struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
@@ -425,14 +455,14 @@ impl Signals {
         })
     }
 
-    async fn stop(&mut self) {
+    async fn stop_requested(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
     }
 
-    /// The next signal, as it is forwarded.
+    /// Waits for the next signal, and returns the signal to forward. SIGINT becomes SIGTERM.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
@@ -442,12 +472,12 @@ impl Signals {
     }
 }
 
-/// Makes a child die with the process that started it. Call it first. Returns false if that process
-/// is already gone.
-pub fn die_with(starter: u32) -> io::Result<bool> {
+/// Makes this process die with `parent_pid`, the process that started it. Call it before any other
+/// work. Returns false if that process is already gone.
+pub fn die_with(parent_pid: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let parent = rustix::process::getppid()
         .map(Pid::as_raw_nonzero)
         .map(std::num::NonZeroI32::get);
-    Ok(parent == i32::try_from(starter).ok())
+    Ok(parent == i32::try_from(parent_pid).ok())
 }

@@ -10,7 +10,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Where a bundle goes.
+/// The recipient of a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Destination {
     /// A URL without its secrets, or mail addresses.
@@ -20,7 +20,7 @@ pub struct Destination {
 }
 
 impl Mailer {
-    /// `None` if no bundle can be sent from here.
+    /// Returns the recipient of bundles, or `None` if this site cannot send any.
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.now();
         if let Some(vendor) = &settings.support.upload {
@@ -29,6 +29,7 @@ impl Mailer {
                 is_vendor: true,
             });
         }
+
         let to = settings
             .mail
             .as_ref()?
@@ -41,7 +42,8 @@ impl Mailer {
         })
     }
 
-    /// Sends a bundle to `support_url`, or else by mail. With `part`, it sends only that mail.
+    /// Uploads a bundle to `support_url` or, if that is not set, sends it by mail. If `part` is
+    /// set, only that part of a mailed bundle is sent.
     pub async fn send_bundle(
         &self,
         caller: &Caller,
@@ -58,13 +60,14 @@ impl Mailer {
                 "an upload has no parts; nothing was sent".to_owned(),
             ));
         }
+
         let to = private(&redact::addresses(&vendor.url));
-        let sending = move || {
+        let upload = move || {
             vendor
                 .upload(&bundle.name(), &bundle.bytes)
                 .map_err(NodeError::Unsuitable)
         };
-        worker::block("sending a bundle", sending).await?;
+        worker::block("sending a bundle", upload).await?;
         self.bundles
             .note_bundle(caller, format!("sends diagnostics bundle {id} to {to}"))
             .await;

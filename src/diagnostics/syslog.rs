@@ -1,6 +1,6 @@
-//! Sends the audit and this machine's alarms to a syslog server. The audit is its own queue, so no
-//! request waits for the server. Every machine sends every entry, which needs no agreement and
-//! survives any loss of machines.
+//! Sends the audit and this machine's alarms to a syslog server. The audit log itself serves as the
+//! queue, so no request waits for the server. Every machine sends every entry, which needs no
+//! coordination and survives any loss of machines.
 
 mod transport;
 
@@ -29,24 +29,27 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
-use transport::{CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, Pace, WARNING};
+use transport::{CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, ServerTiming, WARNING};
 
 const TICK: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(4);
-/// The entries of one connection. After a failure they are fewer, so that a slow server makes
-/// progress too.
+/// The limit on audit entries in one connection.
 const BATCH_ENTRIES: usize = 5000;
+/// The lower limit that applies after a failure, so that a slow server makes progress too.
 const RETRY_ENTRIES: usize = 500;
-/// A server that dies may lose what it has read lately, so that is sent again.
-const REPEATED: Duration = Duration::from_secs(60);
-/// Messages about alarms that wait for the server. Later ones are made when there is room again.
-const WAITING_MAX: usize = 1000;
-/// `URL SEQ HASH` of the last entry that the server has read, and any `syslog_resend_from` that has
-/// had its effect. A second line has `SEQ HASH` for the chain of sessions. Without the file, the
-/// whole audit is sent.
+/// After a failure, the entries that were confirmed within this time are sent again, because a
+/// server that dies may lose what it has recently read.
+const RESEND_WINDOW: Duration = Duration::from_secs(60);
+/// The limit on alarm messages that wait for the server. Later changes of alarms are queued once
+/// there is room again.
+const PENDING_ALARMS_MAX: usize = 1000;
+/// The file that stores the cursor. Its first line has `URL SEQ HASH` of the last entry that the
+/// server has read, followed by any `syslog_resend_from` that has already taken effect. A second
+/// line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit is sent.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last entries that were sent. The chain of access repeats entries of `all`.
+/// The last sent entry of each audit chain. The chain of access needs no position, because it only
+/// repeats entries of `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -61,35 +64,39 @@ impl Cursor {
         }
     }
 
-    /// The number of entries up to here.
+    /// Returns the number of entries in both chains up to the cursor.
     fn entries(self) -> u64 {
         self.all.seq + self.sessions.seq
     }
 }
 
-fn parse_anchor<'t>(words: &mut impl Iterator<Item = &'t str>) -> Option<Anchor> {
+fn parse_anchor<'t>(fields: &mut impl Iterator<Item = &'t str>) -> Option<Anchor> {
     Some(Anchor {
-        seq: words.next()?.parse().ok()?,
-        hash: codec::from_hex(words.next()?)?,
+        seq: fields.next()?.parse().ok()?,
+        hash: codec::from_hex(fields.next()?)?,
     })
 }
 
+/// Delivers audit entries and alarms to the configured syslog server.
 pub struct Syslog {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
     machine: String,
     cursor_file: PathBuf,
-    waiting: Mutex<Vec<String>>,
+    /// The alarm messages that the server has not yet confirmed.
+    pending_alarms: Mutex<Vec<String>>,
+    /// The error of the last batch, if it failed.
     failure: Mutex<Option<String>>,
-    sent_seq: AtomicU64,
+    sent_entries: AtomicU64,
 }
 
-/// The number after which sending goes on. A recovery can give a sent number to another entry.
+/// Returns the sequence number after which sending continues. It is 0 if a recovery has removed the
+/// last sent entry, or has given its number to another entry.
 fn resume_after(audit: &Log, sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()
-        .rfind(|it| it.seq == sent.seq)
-        .is_some_and(|it| it.hash != sent.hash);
+        .rfind(|entry| entry.seq == sent.seq)
+        .is_some_and(|entry| entry.hash != sent.hash);
     if is_replaced || audit.head().seq < sent.seq {
         0
     } else {
@@ -97,12 +104,13 @@ fn resume_after(audit: &Log, sent: Anchor) -> u64 {
     }
 }
 
-pub(crate) async fn test(server: &SyslogServer, machine: &str) -> Result<String, String> {
+/// Sends a test message, and waits until the server has read it.
+pub(crate) async fn test_server(server: &SyslogServer, machine: &str) -> Result<String, String> {
     let text = json!({ "text": "This is a test of the syslog settings." });
     let failed = |error| format!("{}: {error}", server.url);
 
-    let mut pace = Pace::WITH_MARKS;
-    let mut connection = Connection::open(server, machine, &mut pace).await?;
+    let mut timing = ServerTiming::WITH_KEEPALIVES;
+    let mut connection = Connection::open(server, machine, &mut timing).await?;
     connection
         .write(&[transport::message(
             DAEMON + NOTICE,
@@ -124,56 +132,60 @@ impl Syslog {
             configuration: runtime.configuration.clone(),
             machine: runtime.cluster.who.name.clone(),
             cursor_file: runtime.disk.dir().join(CURSOR_FILE),
-            waiting: Mutex::default(),
+            pending_alarms: Mutex::default(),
             failure: Mutex::default(),
-            sent_seq: AtomicU64::new(0),
+            sent_entries: AtomicU64::new(0),
         }
     }
 
-    /// Without a server it only waits for one. The alarms read this subsystem, so it gets them only
-    /// here.
+    /// Sends messages whenever a server is configured. `alarms` is not passed to the constructor,
+    /// because the alarms depend on this subsystem.
     pub async fn run(self: Arc<Self>, alarms: Arc<Alarms>) {
         let mut settings = self.configuration.watch();
         while let Ok(Some(server)) = settings
-            .wait_for(|it| it.syslog.is_some())
+            .wait_for(|settings| settings.syslog.is_some())
             .await
-            .map(|it| it.syslog.clone())
+            .map(|settings| settings.syslog.clone())
         {
             tokio::select! {
-                () = Box::pin(self.keep_sending(&server)) => {}
-                () = self.follow(&alarms) => {}
+                () = Box::pin(self.send_until_replaced(&server)) => {}
+                () = self.queue_alarm_changes(&alarms) => {}
             }
             *self.failure.lock() = None;
         }
     }
 
-    async fn follow(&self, alarms: &Alarms) {
-        let mut told = BTreeMap::<Key, Alarm>::new();
+    /// Queues a message for each alarm of this machine that is raised or cleared.
+    async fn queue_alarm_changes(&self, alarms: &Alarms) {
+        let mut reported = BTreeMap::<Key, Alarm>::new();
         loop {
             tick::next(TICK).await;
-            let now: BTreeMap<_, _> = alarms
+            let current: BTreeMap<_, _> = alarms
                 .local_alarms()
                 .into_iter()
                 .map(|alarm| (alarm.key(), alarm))
                 .collect();
-            let mut waiting = self.waiting.lock();
-            if waiting.len() < WAITING_MAX {
-                waiting.extend(
-                    told.values()
-                        .filter(|it| !now.contains_key(&it.key()))
-                        .map(|it| self.of_alarm(it, false)),
+
+            let mut pending_alarms = self.pending_alarms.lock();
+            if pending_alarms.len() < PENDING_ALARMS_MAX {
+                pending_alarms.extend(
+                    reported
+                        .values()
+                        .filter(|alarm| !current.contains_key(&alarm.key()))
+                        .map(|alarm| self.alarm_message(alarm, false)),
                 );
-                waiting.extend(
-                    now.values()
-                        .filter(|it| !told.contains_key(&it.key()))
-                        .map(|it| self.of_alarm(it, true)),
+                pending_alarms.extend(
+                    current
+                        .values()
+                        .filter(|alarm| !reported.contains_key(&alarm.key()))
+                        .map(|alarm| self.alarm_message(alarm, true)),
                 );
-                told = now;
+                reported = current;
             }
         }
     }
 
-    fn of_alarm(&self, alarm: &Alarm, is_raised: bool) -> String {
+    fn alarm_message(&self, alarm: &Alarm, is_raised: bool) -> String {
         let severity = match alarm.severity {
             _ if !is_raised => NOTICE,
             Severity::Critical => CRITICAL,
@@ -195,31 +207,36 @@ impl Syslog {
         )
     }
 
-    /// Returns when the settings name another server, after a last batch that tells this one who
-    /// changed them.
-    async fn keep_sending(&self, server: &SyslogServer) {
+    /// Sends batches to `server` until the settings name another one. A last batch is still sent,
+    /// so that this server learns who changed the settings.
+    async fn send_until_replaced(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
         let mut sent = self.read_cursor(server).await.unwrap_or_default();
-        // Keeps a resend, even if its setting is removed at once.
+        // Store the cursor now, so that a resend continues even if its setting is removed at once.
         self.write_cursor(server, sent).await;
 
-        let mut pace = Pace::USUAL;
-        let mut lately = VecDeque::<(Instant, Cursor)>::new();
+        let mut timing = ServerTiming::DEFAULT;
+        // This holds the time of each recently confirmed batch, and the cursor from before it.
+        let mut recent_batches = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_seq.store(sent.entries(), Ordering::Relaxed);
+            self.sent_entries.store(sent.entries(), Ordering::Relaxed);
             let mut is_last = self.is_replaced(server);
-            let outcome = self.send_batch(server, &mut pace, sent, &mut is_last).await;
+            let result = self
+                .send_batch(server, &mut timing, sent, &mut is_last)
+                .await;
+
             let before = sent;
-            match &outcome {
+            match &result {
                 Ok(reached) if *reached == sent => {}
                 Ok(reached) => {
-                    lately.retain(|(at, _)| at.elapsed() < REPEATED);
-                    lately.push_back((time::mono(), std::mem::replace(&mut sent, *reached)));
+                    recent_batches.retain(|(at, _)| at.elapsed() < RESEND_WINDOW);
+                    recent_batches.push_back((time::mono(), sent));
+                    sent = *reached;
                 }
                 Err(_) => {
-                    sent = std::mem::take(&mut lately)
-                        .front()
-                        .map_or(sent, |(_, from)| *from)
+                    if let Some((_, oldest)) = std::mem::take(&mut recent_batches).front() {
+                        sent = *oldest;
+                    }
                 }
             }
             if sent != before {
@@ -228,9 +245,10 @@ impl Syslog {
             if is_last {
                 return;
             }
+
             let was_failing =
-                std::mem::replace(&mut *self.failure.lock(), outcome.clone().err()).is_some();
-            match outcome {
+                std::mem::replace(&mut *self.failure.lock(), result.clone().err()).is_some();
+            match result {
                 Err(error) if !was_failing => {
                     tracing::warn!(error, "syslog messages wait for their server")
                 }
@@ -245,22 +263,24 @@ impl Syslog {
         self.configuration.now().syslog.as_ref() != Some(server)
     }
 
-    /// Sends what waits, and what follows while the connection is open. Returns the last entry that
-    /// the server has now.
+    /// Sends the pending messages, and those that arise while the connection is open. Returns the
+    /// cursor that the server has confirmed.
     async fn send_batch(
         &self,
         server: &SyslogServer,
-        pace: &mut Pace,
+        timing: &mut ServerTiming,
         confirmed: Cursor,
         is_last: &mut bool,
     ) -> Result<Cursor, String> {
-        if Cursor::at_heads(&self.control.state()) == confirmed && self.waiting.lock().is_empty() {
+        if Cursor::at_heads(&self.control.state()) == confirmed
+            && self.pending_alarms.lock().is_empty()
+        {
             return Ok(confirmed);
         }
 
         let failed = |error| format!("{}: {error}", server.url);
-        let mut connection = Connection::open(server, &self.machine, pace).await?;
-        let mut room = if self.failure.lock().is_some() {
+        let mut connection = Connection::open(server, &self.machine, timing).await?;
+        let mut entries_left = if self.failure.lock().is_some() {
             RETRY_ENTRIES
         } else {
             BATCH_ENTRIES
@@ -268,17 +288,18 @@ impl Syslog {
         let mut sent = confirmed;
         let mut alarms_sent = 0;
 
-        while connection.takes_more() {
+        while connection.accepts_messages() {
             *is_last |= self.is_replaced(server);
-            let alarms = Vec::from_iter(self.waiting.lock().iter().skip(alarms_sent).cloned());
-            let mut entries = self.entries_after(Chain::All, &mut sent.all, room);
-            entries.extend(self.entries_after(
+            let alarms =
+                Vec::from_iter(self.pending_alarms.lock().iter().skip(alarms_sent).cloned());
+            let mut entries = self.audit_messages(Chain::All, &mut sent.all, entries_left);
+            entries.extend(self.audit_messages(
                 Chain::Sessions,
                 &mut sent.sessions,
-                room.saturating_sub(entries.len()),
+                entries_left.saturating_sub(entries.len()),
             ));
             alarms_sent += alarms.len();
-            room = room.saturating_sub(entries.len());
+            entries_left = entries_left.saturating_sub(entries.len());
             connection
                 .write(&[alarms, entries].concat())
                 .await
@@ -292,12 +313,13 @@ impl Syslog {
         }
 
         connection.confirm().await.map_err(failed)?;
-        self.waiting.lock().drain(..alarms_sent);
+        self.pending_alarms.lock().drain(..alarms_sent);
         Ok(sent)
     }
 
-    /// Moves `sent` to the last of them.
-    fn entries_after(&self, chain: Chain, sent: &mut Anchor, limit: usize) -> Vec<String> {
+    /// Returns the messages for up to `limit` entries after `sent`, and advances `sent` to the last
+    /// of those entries.
+    fn audit_messages(&self, chain: Chain, sent: &mut Anchor, limit: usize) -> Vec<String> {
         #[derive(Serialize)]
         struct Message {
             #[serde(flatten)]
@@ -341,6 +363,8 @@ impl Syslog {
         messages
     }
 
+    /// Reads the stored cursor and applies a new `syslog_resend_from`. Returns `None` if the whole
+    /// audit must be sent.
     async fn read_cursor(&self, server: &SyslogServer) -> Option<Cursor> {
         let path = self.cursor_file.clone();
         let text = worker::block("reading the syslog cursor", move || {
@@ -349,18 +373,19 @@ impl Syslog {
         .await
         .ok()?
         .ok()?;
+
         let mut lines = text
             .strip_prefix(&format!("{} ", server.url))?
             .lines()
             .map(|line| line.split(' '));
-        let mut words = lines.next()?;
-        let sent = parse_anchor(&mut words)?;
+        let mut fields = lines.next()?;
+        let sent = parse_anchor(&mut fields)?;
         let sessions = lines
             .next()
-            .and_then(|mut words| parse_anchor(&mut words))
+            .and_then(|mut fields| parse_anchor(&mut fields))
             .unwrap_or_default();
 
-        let resent_from = words.next().and_then(|number| number.parse().ok());
+        let resent_from = fields.next().and_then(|number| number.parse().ok());
         match server.resend_from {
             Some(from) if resent_from != Some(from) && from <= sent.seq => {
                 let seq = from.checked_sub(1)?;
@@ -369,9 +394,10 @@ impl Syslog {
                     .state()
                     .audit
                     .entries()
-                    .rfind(|it| it.seq == seq)
-                    .map_or(sent.hash, |it| it.hash);
-                // The number says nothing about the other chain, so all of that is sent again.
+                    .rfind(|entry| entry.seq == seq)
+                    .map_or(sent.hash, |entry| entry.hash);
+                // The sequence number does not apply to the chain of sessions, so all of that chain
+                // is sent again.
                 Some(Cursor {
                     all: Anchor { seq, hash },
                     sessions: Anchor::default(),
@@ -400,6 +426,7 @@ impl Syslog {
         if sessions.seq > 0 {
             text += &format!("\n{} {}", sessions.seq, codec::hex(&sessions.hash));
         }
+
         let write = move || {
             data_dir::write_whole(&path, text.as_bytes())
                 .map_err(|source| NodeError::Io { doing, source })
@@ -412,17 +439,13 @@ impl Syslog {
 
 impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
-        let behind = || {
+        let value = if self.configuration.now().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
                 .entries()
-                .saturating_sub(self.sent_seq.load(Ordering::Relaxed))
+                .saturating_sub(self.sent_entries.load(Ordering::Relaxed))
+        } else {
+            0
         };
-        let value = self
-            .configuration
-            .now()
-            .syslog
-            .as_ref()
-            .map_or(0, |_| behind());
         vec![Gauge {
             name: "ringfort_syslog_waiting",
             help: "Audit entries that this machine has yet to send to syslog.",

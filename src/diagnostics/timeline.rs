@@ -44,16 +44,17 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
 use ringfort_store::log_file::{Bounds, Writer};
 
-/// Bytes of the timeline on disk. At about 300 per entry, that is tens of thousands of entries:
-/// years of changes.
+/// The size of the timeline on disk. At about 300 bytes per entry, it holds tens of thousands of
+/// entries, which are years of changes.
 const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes of one segment. The oldest sixteenth is dropped at a time.
+/// The size of one segment, so that the oldest sixteenth of the timeline is dropped at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
-/// Entries queued for the disk: more than a cluster produces during the longest disk stall.
+/// The limit on entries that wait for the disk. It exceeds what a cluster produces during the
+/// longest disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
 /// How long a starting node waits for its supervisor to report how the previous run ended: a few
 /// supervisor ticks.
-const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
+const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
 
 /// The timeline's directory within `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
@@ -66,7 +67,7 @@ const BOUNDS: Bounds = Bounds {
 /// The entries of all nodes.
 struct MergedTimeline {
     /// Whether nodes have older entries that were not read.
-    is_cut: bool,
+    is_truncated: bool,
     linked: Vec<Linked>,
     unanswered: BTreeMap<NodeId, String>,
 }
@@ -130,7 +131,7 @@ pub struct EntryView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Timeline")]
 pub struct TimelineView {
-    /// Oldest first.
+    /// The entries, oldest first.
     pub entries: Vec<EntryView>,
     /// Whether older entries match too.
     pub more: bool,
@@ -145,13 +146,17 @@ impl Filter {
             .ok_or_else(|| format!("not {FORMS_OR_AGO}"))
     }
 
-    /// The beginning of a [`Self::period`].
+    /// Parses a time as [`Self::period`] does, and returns the first millisecond of that period.
     pub fn instant(text: &str) -> Result<u64, String> {
         Self::period(text).map(|period| period.first_ms)
     }
 
     fn matches(&self, link: &Linked) -> bool {
-        let Linked { entry, told_by, .. } = link;
+        let Linked {
+            entry,
+            told_by: reported_by,
+            ..
+        } = link;
         let is_shared = entry
             .code
             .as_deref()
@@ -159,8 +164,8 @@ impl Filter {
             .is_some_and(Code::is_shared);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
-                || (is_shared && told_by.contains(&node))
-                || (entry.node.is_none() && **told_by == [node])
+                || (is_shared && reported_by.contains(&node))
+                || (entry.node.is_none() && **reported_by == [node])
         };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
             && self.node.is_none_or(is_about)
@@ -194,7 +199,7 @@ impl MergedTimeline {
         let view = |link: &&Linked| {
             let Linked {
                 entry,
-                told_by,
+                told_by: reported_by,
                 cause,
                 ends,
             } = (*link).clone();
@@ -221,7 +226,7 @@ impl MergedTimeline {
                 code,
                 by,
                 text,
-                told_by,
+                told_by: reported_by,
                 cause,
                 cause_text,
                 ends,
@@ -230,7 +235,7 @@ impl MergedTimeline {
         };
         TimelineView {
             entries: matching.iter().skip(skip).map(view).collect(),
-            more: skip > 0 || self.is_cut,
+            more: skip > 0 || self.is_truncated,
             unanswered: self.unanswered.clone(),
         }
     }
@@ -241,7 +246,7 @@ pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
     pub(crate) black_box: Arc<BlackBox>,
-    pub(crate) send: mpsc::Sender<Record>,
+    pub(crate) sender: mpsc::Sender<Record>,
     pub(crate) queue: Mutex<Option<mpsc::Receiver<Record>>>,
     /// The latest events. They serve the event stream, and also timeline requests if the directory
     /// on disk is gone or hidden.
@@ -255,12 +260,12 @@ pub struct Timeline {
 
 impl Timeline {
     pub fn new(runtime: &Runtime, black_box: Arc<BlackBox>) -> Self {
-        let (send, queue) = mpsc::channel(TIMELINE_QUEUE_MAX);
+        let (sender, queue) = mpsc::channel(TIMELINE_QUEUE_MAX);
         Self {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
             black_box,
-            send,
+            sender,
             queue: Mutex::new(Some(queue)),
             recent: Mutex::default(),
             last_seq: watch::Sender::default(),
@@ -290,7 +295,7 @@ impl Timeline {
 
             let dir = self.dir();
             let written = worker::block("writing the timeline", move || {
-                write(log, &dir, &records).map_err(|source| NodeError::Io {
+                append_records(log, &dir, &records).map_err(|source| NodeError::Io {
                     doing: "writing the timeline",
                     source,
                 })
@@ -333,9 +338,10 @@ impl Timeline {
                 let last = Stamp(self.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
                 numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
                 self.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
+
                 numbered.lost_before = self.lost.swap(0, Ordering::Relaxed);
                 if self
-                    .send
+                    .sender
                     .try_send(record_of(node, start, &numbered))
                     .is_err()
                 {
@@ -347,7 +353,7 @@ impl Timeline {
         self.last_seq.send_replace(recent.last());
     }
 
-    /// How this node's previous run ended, if it did not stop cleanly.
+    /// Describes how this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
         let reading = worker::block("reading the timeline", move || {
@@ -366,7 +372,7 @@ impl Timeline {
             return None;
         }
 
-        let deadline = time::mono() + END_FOUND_WITHIN;
+        let deadline = time::mono() + CRASH_REPORT_WAIT;
         loop {
             if let Some(report) = self.fatal_report_since(last.at_ms()).await {
                 return Some((
@@ -429,18 +435,22 @@ impl Timeline {
 
         let read = worker::block("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let copy_end = of
-                .and_then(|_| reader.tail(1).ok()?.pop())
-                .map(|line| Stamp(line.mark.stamp));
+            let copy_end = if of.is_some() {
+                let last_line = reader.tail(1).ok().and_then(|mut lines| lines.pop());
+                last_line.map(|line| Stamp(line.mark.stamp))
+            } else {
+                None
+            };
+
             let since = Stamp::of_ms(since_ms).0;
             let until = until(copy_end);
-            let want = PageQuery {
+            let query = PageQuery {
                 since,
                 until,
                 lines_max: TIMELINE_PAGE_MAX,
                 ..PageQuery::default()
             };
-            let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
+            let page = reader.page(ReadFrom::Before(u64::MAX), &query, &Everything);
             page.map_err(|source| NodeError::Io {
                 doing: "reading the timeline",
                 source,
@@ -449,6 +459,7 @@ impl Timeline {
         let read = read
             .await
             .inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
+
         let lines = match (read, of) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
@@ -483,6 +494,7 @@ impl Timeline {
         entries
     }
 
+    /// Encodes the persistent events of a period that are still in memory.
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
         let node = self.cluster.who.node;
         let start = self.start_number();
@@ -515,9 +527,11 @@ impl Timeline {
             let page = self.gather_page(since_ms, until_ms, &mut unanswered).await;
             let full_pages = page
                 .iter()
-                .filter(|of_node| of_node.len() >= TIMELINE_PAGE_MAX);
+                .filter(|node_entries| node_entries.len() >= TIMELINE_PAGE_MAX);
+            // A full page may lack older entries, so the merged list is complete only from the
+            // latest start of such a page.
             let cut_ms = full_pages
-                .filter_map(|of_node| of_node.iter().map(Entry::at_ms).min())
+                .filter_map(|node_entries| node_entries.iter().map(Entry::at_ms).min())
                 .max();
             entries.extend(
                 page.into_iter()
@@ -531,21 +545,21 @@ impl Timeline {
                     .filter(|entry| (cut_ms..=filter.until_ms).contains(&entry.at_ms()));
                 read.filter(|entry| filter.matches_content(entry)).count() > filter.limit
             };
-            match cut_ms {
-                Some(cut_ms)
-                    if cut_ms < until_ms && !is_enough(cut_ms) && time::mono() < deadline =>
-                {
-                    until_ms = cut_ms
-                }
-                _ => {
-                    let is_cut = cut_ms.is_some_and(|cut_ms| cut_ms >= filter.since_ms);
-                    return MergedTimeline {
-                        linked: timeline::link(entries.into_values().collect()),
-                        unanswered,
-                        is_cut,
-                    };
-                }
+            if let Some(cut_ms) = cut_ms
+                && cut_ms < until_ms
+                && !is_enough(cut_ms)
+                && time::mono() < deadline
+            {
+                until_ms = cut_ms;
+                continue;
             }
+
+            let is_truncated = cut_ms.is_some_and(|cut_ms| cut_ms >= filter.since_ms);
+            return MergedTimeline {
+                linked: timeline::link(entries.into_values().collect()),
+                unanswered,
+                is_truncated,
+            };
         }
     }
 
@@ -604,7 +618,7 @@ impl Timeline {
     }
 }
 
-/// The form of an event on disk and between nodes.
+/// Converts an event to the form that it has on disk and between nodes.
 fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     let NumberedEvent {
         seq,
@@ -622,6 +636,7 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
         by,
         facts,
     } = event;
+
     let text = if lost_before > 0 {
         format!("{text} ({lost_before} entries before this one are lost)")
     } else {
@@ -650,7 +665,7 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     .to_record(start, seq)
 }
 
-/// The lines from disk, plus those in memory that are not among them, oldest first.
+/// Appends the lines from memory that are not among the lines from disk.
 fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let known: BTreeSet<&[u8]> = lines.iter().map(Vec::as_slice).collect();
     let new: Vec<Vec<u8>> = recent
@@ -673,8 +688,13 @@ fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<Entry> {
         .collect()
 }
 
-fn write(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
-    let mut log = log.map_or_else(|| Writer::open(dir, BOUNDS, logs::read_mark), Ok)?;
+/// Appends and syncs the records, and returns the writer. Opens it first if `log` is `None`.
+fn append_records(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
+    let mut log = match log {
+        Some(log) => log,
+        None => Writer::open(dir, BOUNDS, logs::read_mark)?,
+    };
+
     for record in records {
         let line = record.encode();
         let mark = logs::read_mark(&line).unwrap_or_default();

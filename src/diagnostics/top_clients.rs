@@ -44,11 +44,8 @@ impl ClientCounter {
     /// Counts one data request of this caller.
     pub fn record_request(&self, caller: &Caller) {
         // Sampling still finds a busy client, and costs the other requests nothing.
-        if !self
-            .requests
-            .fetch_add(1, Ordering::Relaxed)
-            .is_multiple_of(SAMPLE_EVERY)
-        {
+        let request_number = self.requests.fetch_add(1, Ordering::Relaxed);
+        if !request_number.is_multiple_of(SAMPLE_EVERY) {
             return;
         }
 
@@ -80,7 +77,8 @@ impl ClientCounter {
         most.into_iter().map(view).collect()
     }
 
-    /// A sentence on the dominant client, if there is one, to append to an overload alarm.
+    /// Returns a sentence about the dominant client, to append to an overload alarm. It is empty if
+    /// no client dominates.
     pub(crate) fn describe_dominant_client(&self) -> String {
         self.busiest_clients()
             .first()
@@ -108,14 +106,14 @@ mod tests {
     use super::{ClientView, describe_client};
 
     #[test]
-    fn who_asks_most_is_said_with_the_rate() {
+    fn the_busiest_client_is_described_with_its_rate() {
         let most = ClientView {
             from: "10.0.0.7".into(),
             name: "meters".into(),
             requests: 90_000,
             percent: 93,
         };
-        let words = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
-        assert_eq!(describe_client(&most), words);
+        let expected = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
+        assert_eq!(describe_client(&most), expected);
     }
 }

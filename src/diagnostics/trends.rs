@@ -31,7 +31,7 @@ use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystems;
 
-/// Steps between two saves: five minutes, which a crash may lose.
+/// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
 
 /// The lists of the slowest requests and busiest keys begin a new period after this many steps:
@@ -41,6 +41,7 @@ const EXTREMES_PERIOD_STEPS: u64 = 180;
 /// The timeout for fetching a peer's history, which may have several megabytes.
 const HISTORY_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// This machine's history of outcomes, and the cached analysis of all machines' histories.
 pub struct Trends {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -52,10 +53,10 @@ pub struct Trends {
     crash_reports: Arc<CrashReports>,
     history: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
-    times: Arc<HistoryFile<History>>,
+    durations: Arc<HistoryFile<History>>,
     /// Allows one comparison at a time, because each holds the histories of all machines in memory.
-    comparing: tokio::sync::Mutex<()>,
-    cache: Mutex<snapshot::Cache>,
+    comparison_lock: tokio::sync::Mutex<()>,
+    cache: Mutex<snapshot::SnapshotCache>,
 }
 
 impl Stored for History {
@@ -68,8 +69,8 @@ impl Stored for History {
     }
 }
 
-/// Opens a history, and moves it to the present. Otherwise its last minute would pass for the
-/// current one until the first step.
+/// Opens a history, and advances it to the present. Otherwise its last stored minute would be shown
+/// as the current one until the first step.
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
@@ -97,12 +98,13 @@ impl Trends {
             timeline,
             crash_reports,
             history: open_history(runtime, "outcomes"),
-            times: open_history(runtime, "outcome-times"),
-            comparing: tokio::sync::Mutex::default(),
+            durations: open_history(runtime, "outcome-times"),
+            comparison_lock: tokio::sync::Mutex::default(),
             cache: Mutex::default(),
         }
     }
 
+    /// Adds the outcomes of each step to the history, until the node stops.
     pub async fn run(self: Arc<Self>) {
         const STEP_MS: u64 = STEP_S * 1000;
         let mut phase_ms = None;
@@ -120,7 +122,7 @@ impl Trends {
             let sums = Vec::from_iter(self.outcomes.take());
             // Round up, so that a step with any outcomes never has a duration of zero.
             let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
-            self.times.lock().add(
+            self.durations.lock().add(
                 step,
                 sums.iter()
                     .map(|(series, sum)| (series.clone(), in_ms(sum.took))),
@@ -148,21 +150,23 @@ impl Trends {
             }
             if tick_count.is_multiple_of(SAVE_EVERY_STEPS) {
                 self.history.spawn_save();
-                self.times.spawn_save();
+                self.durations.spawn_save();
             }
         }
-        tokio::join!(self.history.save(), self.times.save());
+        tokio::join!(self.history.save(), self.durations.save());
     }
 
     /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and
     /// higher numbers select durations.
     pub fn part(&self, number: u8) -> History {
         match number.checked_sub(PARTS) {
-            Some(number) => self.times.lock().part(number),
+            Some(number) => self.durations.lock().part(number),
             None => self.history.lock().part(number),
         }
     }
 
+    /// Fetches these parts of the history from all machines. Also returns the machines that did not
+    /// respond, each once.
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
         let request = |number| {
             self.cluster.ask_all(
@@ -173,6 +177,7 @@ impl Trends {
         };
         let (histories, unanswered): (Vec<_>, Vec<_>) =
             join_all(parts.map(request)).await.into_iter().unzip();
+
         let mut unanswered = unanswered.concat();
         sort::by(&mut unanswered, |one, other| {
             one.machine.cmp(&other.machine)
@@ -181,7 +186,8 @@ impl Trends {
         (histories.into_iter().flatten().collect(), unanswered)
     }
 
-    /// The outcomes in Prometheus format, for `/metrics`. The values lag by up to ten seconds.
+    /// Renders the outcomes in Prometheus format, for `/metrics`. The values lag by up to ten
+    /// seconds.
     pub fn prometheus(&self) -> String {
         let metrics = [
             (
@@ -192,7 +198,7 @@ impl Trends {
                 false,
             ),
             (
-                &self.times,
+                &self.durations,
                 "ringfort_outcome_seconds_total",
                 "counter",
                 "The time that those outcomes took.",
@@ -208,12 +214,14 @@ impl Trends {
         ];
 
         let mut text = String::new();
-        for (history, name, metric_type, help, is_time) in metrics {
+        for (history, name, metric_type, help, is_duration) in metrics {
             let history = history.lock();
             let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
-            for (series, value) in history.latest().filter(|(series, _)| {
-                (series.measure == Measure::Count) == (metric_type == "counter")
-            }) {
+            for (series, value) in history.latest() {
+                if (series.measure == Measure::Count) != (metric_type == "counter") {
+                    continue;
+                }
+
                 let detail = series
                     .detail
                     .replace(['(', ')', '`', '“', '”', '"', '\\', '\n'], "");
@@ -227,8 +235,9 @@ impl Trends {
                 let labels = format!(
                     r#"activity="{activity}",object="{object}",token="{token}",result="{result}",detail="{detail}""#
                 );
+
                 // Times are kept in milliseconds.
-                let value = if is_time {
+                let value = if is_duration {
                     format!("{}.{:03}", value / 1000, value % 1000)
                 } else {
                     value.to_string()

@@ -1,4 +1,4 @@
-//! Tests a group of settings on every machine, with the values in force there.
+//! Tests a group of settings on every machine, with the values that are in force on that machine.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,18 +29,20 @@ use ringfort_runtime::settings::{Configuration, Reload, Settings};
 use ringfort_runtime::vendor::Vendor;
 use ringfort_runtime::{Runtime, worker};
 
-/// The timeout of one machine's test. A person is waiting.
-const TIMEOUT: Duration = Duration::from_secs(25);
-const ASK_WITHIN: Duration = Duration::from_secs(30);
+/// The timeout of one machine's test. It is short because a person is waiting.
+const TEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The timeout for a peer's response, which leaves time for its test to time out first.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trial {
     pub machine: String,
     pub ok: bool,
-    /// What worked, or why it did not.
+    /// What worked, or why the test failed.
     pub text: String,
 }
 
+/// Runs the tests of settings.
 pub struct Trials {
     addresses: Arc<Addresses>,
     cluster: Arc<Cluster>,
@@ -80,8 +82,12 @@ impl Trials {
 
     /// Tests the group with this name or key, and sorts the results by machine name. Fails if there
     /// is no such group.
-    pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
-        // The proxy is among the guards, but the calls test it.
+    pub async fn test_on_all_machines(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Vec<Trial>, NodeError> {
+        // The proxy settings belong to the guards, but the group `calls` tests them.
         let name = if ["call_proxy", "call_direct"].contains(&name) {
             "calls"
         } else {
@@ -89,6 +95,7 @@ impl Trials {
         };
         let group = shared::group(name)
             .ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
+
         // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
             self.control
@@ -99,31 +106,35 @@ impl Trials {
                 )
                 .await?;
         }
-        let question = Question::Test(group.name.to_owned());
+
+        let request = Question::Test(group.name.to_owned());
         let (mut trials, unanswered) = self
             .cluster
-            .ask_all(question, ASK_WITHIN, self.here(group.name))
+            .ask_all(request, PEER_TIMEOUT, self.test_locally(group.name))
             .await;
-        trials.extend(unanswered.into_iter().map(|it| Trial {
-            machine: it.machine,
+        trials.extend(unanswered.into_iter().map(|peer| Trial {
+            machine: peer.machine,
             ok: false,
-            text: it.why,
+            text: peer.why,
         }));
         sort::by(&mut trials, |one, other| one.machine.cmp(&other.machine));
         Ok(trials)
     }
 
-    pub async fn here(&self, group: &str) -> Trial {
+    /// Tests a group of settings on this machine.
+    pub async fn test_locally(&self, group: &str) -> Trial {
         // The setting may have been saved at another machine a moment ago.
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine(|_| {});
-        let late = |_| Err(format!("no result within {} s", TIMEOUT.as_secs()));
+
+        let on_timeout = |_| Err(format!("no result within {} s", TEST_TIMEOUT.as_secs()));
         let result = tokio::time::timeout(
-            TIMEOUT,
-            Box::pin(self.try_group(&self.configuration.now(), group)),
+            TEST_TIMEOUT,
+            Box::pin(self.test_group(&self.configuration.now(), group)),
         )
         .await
-        .unwrap_or_else(late);
+        .unwrap_or_else(on_timeout);
+
         Trial {
             machine: self.cluster.who.name.clone(),
             ok: result.is_ok(),
@@ -131,7 +142,8 @@ impl Trials {
         }
     }
 
-    async fn try_cluster_names(&self) -> Result<String, String> {
+    /// Checks that this machine's certificate covers all names of the cluster.
+    async fn test_cluster_names(&self) -> Result<String, String> {
         // The names may have changed a moment ago.
         if self
             .configuration
@@ -173,16 +185,17 @@ impl Trials {
         }
     }
 
-    async fn try_web(&self, settings: &Settings) -> Result<String, String> {
+    /// Checks that this machine listens on the port for the app's pages.
+    async fn test_web(&self, settings: &Settings) -> Result<String, String> {
         settings.web.check_urls()?;
 
         // The port may have changed a moment ago.
         let mut listeners = self.addresses.web.subscribe();
-        let tried = listeners
+        let bind_problem = listeners
             .wait_for(|it| it.port == settings.web.port)
             .await
             .map(|it| it.problem.clone());
-        if let Some(problem) = tried.map_err(|error| error.to_string())? {
+        if let Some(problem) = bind_problem.map_err(|error| error.to_string())? {
             return Err(problem);
         }
         Ok(format!(
@@ -191,7 +204,7 @@ impl Trials {
         ))
     }
 
-    async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
+    async fn test_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
         let contacts_server = [
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
@@ -206,69 +219,59 @@ impl Trials {
                 self.s3_backups.test().await
             }
             "backups" => {
-                self.backups
-                    .test_directory(
-                        settings
-                            .backups
-                            .clone()
-                            .ok_or("automatic backups are off; `backup_dir` turns them on")?,
-                    )
-                    .await
+                let backups = settings
+                    .backups
+                    .clone()
+                    .ok_or("automatic backups are off; `backup_dir` turns them on")?;
+                self.backups.test_directory(backups).await
             }
-            "mail" => self.try_mail(settings).await,
-            "support" => support(settings).await,
-            // The relay has accepted the login, which ends a pause of mail.
-            "hub" if settings.hub.mail_to.is_some() => hub(settings)
+            "mail" => self.test_mail(settings).await,
+            "support" => test_support(settings).await,
+            // A success shows that the relay accepts the login, so paused mail may be sent again.
+            "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.forget_troubles()),
-            "hub" => hub(settings).await,
+            "hub" => test_hub(settings).await,
             "updates" => {
-                ask_vendor(
-                    settings
-                        .vendor
-                        .clone()
-                        .ok_or_else(|| missing("update_url"))?,
-                    Vendor::probe_release_list,
-                )
-                .await
+                let vendor = settings
+                    .vendor
+                    .clone()
+                    .ok_or_else(|| not_set("update_url"))?;
+                probe_vendor(vendor, Vendor::probe_release_list).await
             }
             "snmp" => {
-                snmp::try_master(
-                    settings
-                        .snmp
-                        .as_ref()
-                        .ok_or_else(|| missing("snmp_master"))?,
-                )
-                .await
+                let master = settings
+                    .snmp
+                    .as_ref()
+                    .ok_or_else(|| not_set("snmp_master"))?;
+                snmp::test_master(master).await
             }
             "syslog" => {
-                syslog::test(
-                    settings
-                        .syslog
-                        .as_ref()
-                        .ok_or_else(|| missing("syslog_url"))?,
-                    &self.cluster.who.name,
-                )
-                .await
+                let server = settings
+                    .syslog
+                    .as_ref()
+                    .ok_or_else(|| not_set("syslog_url"))?;
+                syslog::test_server(server, &self.cluster.who.name).await
             }
             "oidc" => self.sign_on.test().await,
             "calls" => self.contacts.test(settings).await,
-            "address" if settings.cluster_names.is_empty() => Err(missing("cluster_names")),
-            "address" => self.try_cluster_names().await,
-            "web" => self.try_web(settings).await,
+            "address" if settings.cluster_names.is_empty() => Err(not_set("cluster_names")),
+            "address" => self.test_cluster_names().await,
+            "web" => self.test_web(settings).await,
             "cors" => Ok(format!(
                 "it allows web pages of {}",
-                listed(&settings.cors_origins)
+                format_list(&settings.cors_origins)
             )),
-            _ => try_job_access(settings).await,
+            _ => test_job_access(settings).await,
         }
     }
 
-    async fn try_mail(&self, settings: &Settings) -> Result<String, String> {
+    async fn test_mail(&self, settings: &Settings) -> Result<String, String> {
         let mail = settings
             .mail
             .as_ref()
-            .ok_or_else(|| missing("mail_server"))?;
+            .ok_or_else(|| not_set("mail_server"))?;
+
         let mut alarms = mail
             .of_alarms
             .iter()
@@ -283,7 +286,7 @@ impl Trials {
 }
 
 /// Checks that `import_dir` can be read, and describes what jobs may call and import.
-async fn try_job_access(settings: &Settings) -> Result<String, String> {
+async fn test_job_access(settings: &Settings) -> Result<String, String> {
     let dir = settings.import_dir.clone();
     let read = move || {
         Ok(dir
@@ -302,18 +305,18 @@ async fn try_job_access(settings: &Settings) -> Result<String, String> {
     let others = if settings.may_call.is_empty() {
         "no other".to_owned()
     } else {
-        listed(&settings.may_call)
+        format_list(&settings.may_call)
     };
     Ok(format!(
         "jobs may call this machine and {others}, and may import {files}"
     ))
 }
 
-fn missing(key: &str) -> String {
+fn not_set(key: &str) -> String {
     format!("`{key}` is not set")
 }
 
-fn listed(items: &[String]) -> String {
+fn format_list(items: &[String]) -> String {
     if items.is_empty() {
         "nothing".to_owned()
     } else {
@@ -321,25 +324,26 @@ fn listed(items: &[String]) -> String {
     }
 }
 
-/// Sends nothing: a vendor should not get a mail from each machine of each site.
-async fn support(settings: &Settings) -> Result<String, String> {
+/// Tests the address for bundles. It sends no bundle or mail, because a vendor should not get one
+/// from each machine of each site.
+async fn test_support(settings: &Settings) -> Result<String, String> {
     if let Some(vendor) = settings.support.upload.clone() {
-        return ask_vendor(vendor, Vendor::probe_upload_url).await;
+        return probe_vendor(vendor, Vendor::probe_upload_url).await;
     }
     let to = settings.support.mail.clone();
     if to.is_empty() {
         return Err("neither `support_url` nor `support_mail` is set".to_owned());
     }
-    try_recipients(settings, "support_mail", to).await
+    test_recipients(settings, "support_mail", to).await
 }
 
-async fn hub(settings: &Settings) -> Result<String, String> {
+async fn test_hub(settings: &Settings) -> Result<String, String> {
     if let Some(client) = settings.hub.client.clone() {
         return worker::block("trying a setting", move || Ok(client.probe()))
             .await
             .map_err(|error| error.to_string())?;
     }
-    try_recipients(
+    test_recipients(
         settings,
         "hub_url",
         vec![settings.hub.mail_to.clone().ok_or("`hub_url` is not set")?],
@@ -347,26 +351,32 @@ async fn hub(settings: &Settings) -> Result<String, String> {
     .await
 }
 
-async fn try_recipients(settings: &Settings, key: &str, to: Vec<String>) -> Result<String, String> {
+/// Checks that the relay accepts the recipients `to`, which come from the setting `key`.
+async fn test_recipients(
+    settings: &Settings,
+    key: &str,
+    to: Vec<String>,
+) -> Result<String, String> {
     let mail = settings
         .mail
         .as_ref()
         .ok_or_else(|| format!("`{key}` needs a relay, and `mail_server` is not set"))?;
+
     let accepted = format!(
         "the relay accepts mail for {}; none was sent",
         to.join(", ")
     );
-    Relay::with(mail, TIMEOUT, move |relay| relay.try_recipients(&to))
+    Relay::with(mail, TEST_TIMEOUT, move |relay| relay.try_recipients(&to))
         .await
         .map_err(|failure| failure.why)?;
     Ok(accepted)
 }
 
-async fn ask_vendor(
+async fn probe_vendor(
     vendor: Vendor,
-    ask: fn(&Vendor) -> Result<String, String>,
+    probe: fn(&Vendor) -> Result<String, String>,
 ) -> Result<String, String> {
-    worker::block("trying a setting", move || Ok(ask(&vendor)))
+    worker::block("trying a setting", move || Ok(probe(&vendor)))
         .await
         .map_err(|error| error.to_string())?
 }

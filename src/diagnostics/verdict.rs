@@ -1,5 +1,5 @@
-//! Decides whether the site works. What callers get comes first, and alarms second. The overview
-//! and `ringfort status` both show this verdict.
+//! Decides whether the site works. The outcomes that callers get weigh most, and alarms come
+//! second. The overview and `ringfort status` both show this verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ const MINUTE_S: u64 = 60;
 /// This many failures in the latest step decide the verdict before their cause is known, if they
 /// are a tenth of all requests.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
-/// This many in a minute are mentioned, if they are a hundredth of all requests and have not
-/// stopped.
+/// This many failures in a minute are mentioned, if they are a hundredth of all requests and have
+/// not stopped.
 const NOTABLE_FAILURES_MIN: f64 = 5.0;
 const NOTABLE_SHARE_MIN: f64 = 0.01;
 
@@ -52,7 +52,7 @@ pub struct Verdict {
     /// requests are slow, background work fails, or there is another alarm. `notice`: a few
     /// requests fail, traffic has changed or is unknown, or a machine has crashed.
     pub state: State,
-    /// Its first sentence says whether requests succeed.
+    /// The verdict as text. Its first sentence states whether requests succeed.
     pub text: String,
     /// What fails, is slow or has changed, with failures first.
     pub causes: Vec<LastingChange>,
@@ -75,8 +75,8 @@ pub struct Verdicts {
 /// What is known about the site.
 #[derive(Default)]
 struct Evidence<'e> {
-    /// `None` if the outcomes could not be collected in time.
-    counts: Option<Judgement>,
+    /// The assessment of the outcome counts, or `None` if they could not be collected in time.
+    counts: Option<Assessment>,
     /// The names of the machines that are missing from the counts.
     uncounted: Vec<&'e str>,
     alarms: &'e [Alarm],
@@ -85,9 +85,9 @@ struct Evidence<'e> {
     all_drained: bool,
 }
 
-/// What follows from a part of the evidence.
+/// The conclusion that is drawn from one part of the evidence.
 #[derive(Debug, Clone)]
-struct Judgement {
+struct Assessment {
     state: State,
     /// One sentence on whether requests succeed.
     requests: String,
@@ -109,17 +109,17 @@ impl Verdicts {
     pub async fn current(&self) -> Verdict {
         let (snapshot, alarms) =
             tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
-        self.judge(snapshot.as_deref(), &alarms)
+        self.evaluate(snapshot.as_deref(), &alarms)
     }
 
-    /// Cheaper than [`Self::current`], because the state does not depend on what other machines'
-    /// alarms are about.
+    /// Returns only the state. This is cheaper than [`Self::current`], because the state does not
+    /// depend on what other machines' alarms are about.
     pub async fn state(&self) -> State {
-        self.judge(self.trends.snapshot().await.as_deref(), &self.alarms.list())
+        self.evaluate(self.trends.snapshot().await.as_deref(), &self.alarms.list())
             .state
     }
 
-    /// The state in Prometheus format, for `/metrics`.
+    /// Renders the state in Prometheus format, for `/metrics`.
     pub async fn prometheus(&self) -> String {
         let current = self.state().await;
         let states = [
@@ -140,10 +140,10 @@ impl Verdicts {
         head.to_owned() + &samples.concat()
     }
 
-    /// For a caller that shows the snapshot and the alarms too.
-    pub fn judge(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
+    /// Returns the verdict for a given snapshot and alarms, for a caller that shows those too.
+    pub fn evaluate(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
-            counts: snapshot.map(judge_counts),
+            counts: snapshot.map(assess_counts),
             uncounted: snapshot
                 .iter()
                 .flat_map(|it| &it.view.unanswered)
@@ -163,7 +163,7 @@ impl Verdicts {
     }
 }
 
-impl Judgement {
+impl Assessment {
     fn new(state: State, requests: impl Into<String>) -> Self {
         Self {
             state,
@@ -176,12 +176,12 @@ impl Judgement {
 
 impl Evidence<'_> {
     fn verdict(&self) -> Verdict {
-        let Judgement {
+        let Assessment {
             mut state,
             requests,
             has_failures,
             remark,
-        } = self.judge_requests();
+        } = self.assess_requests();
         let mut sentences = vec![requests];
 
         if let Some(summary) = self.summarize_alarms() {
@@ -196,16 +196,18 @@ impl Evidence<'_> {
             });
             sentences.push(format!("{summary}."));
         }
+
         // Beside an alarm, a mere change of traffic would only distract.
         let is_failure = self
             .counts
             .as_ref()
             .is_some_and(|counts| counts.state > State::Notice);
-        sentences.extend(
-            remark
-                .filter(|_| is_failure || self.alarms.is_empty())
-                .map(str::to_owned),
-        );
+        if let Some(remark) = remark
+            && (is_failure || self.alarms.is_empty())
+        {
+            sentences.push(remark.to_owned());
+        }
+
         if let Some(crash) = self.crash {
             state = state.max(State::Notice);
             sentences.push(format!("{} has crashed within the last day.", crash.name));
@@ -224,15 +226,15 @@ impl Evidence<'_> {
         }
     }
 
-    /// Counts lag behind alarms, and lack the requests that had no valid token or no connection. So
-    /// they are believed where they show failures, and otherwise only if nothing else speaks
-    /// against them.
-    fn judge_requests(&self) -> Judgement {
-        let has = |code| self.alarms.iter().any(|alarm| alarm.code == code);
+    /// Assesses whether requests succeed. Counts lag behind alarms, and lack the requests that had
+    /// no valid token or no connection. So they are trusted if they show failures, and otherwise
+    /// only if no other evidence contradicts them.
+    fn assess_requests(&self) -> Assessment {
+        let has_alarm = |code| self.alarms.iter().any(|alarm| alarm.code == code);
         let unknown =
-            || Judgement::new(State::Notice, "Whether requests succeed is not known yet.");
+            || Assessment::new(State::Notice, "Whether requests succeed is not known yet.");
         let counted = self.counts.clone().unwrap_or_else(unknown);
-        let instead = |state: State, text: &str| Judgement {
+        let overridden = |state: State, text: &str| Assessment {
             state: state.max(counted.state),
             requests: text.to_owned(),
             ..counted.clone()
@@ -240,37 +242,37 @@ impl Evidence<'_> {
 
         if counted.state == State::Failing {
             counted
-        } else if has(Code::NoQuorum) {
-            instead(
+        } else if has_alarm(Code::NoQuorum) {
+            overridden(
                 State::Failing,
                 "Requests fail, because too few machines are up.",
             )
         } else if let Some(machine) = self.uncounted_machine_that_refuses() {
-            instead(
+            overridden(
                 State::Failing,
                 &format!("Requests fail on {machine}, whose counts do not arrive."),
             )
         } else if self.all_drained {
-            instead(
+            overridden(
                 State::Failing,
                 "Requests through a load balancer fail, because every machine that is up is drained.",
             )
         } else if counted.has_failures {
             counted
-        } else if has(Code::AccessRefused) || has(Code::RequestsRefused) {
-            instead(State::Degraded, "Some requests are refused.")
-        } else if has(Code::AppFailing)
+        } else if has_alarm(Code::AccessRefused) || has_alarm(Code::RequestsRefused) {
+            overridden(State::Degraded, "Some requests are refused.")
+        } else if has_alarm(Code::AppFailing)
             || self
                 .alarms
                 .iter()
                 .any(|alarm| alarm.severity == Severity::Critical)
         {
-            instead(State::Degraded, "Requests may fail.")
+            overridden(State::Degraded, "Requests may fail.")
         } else if self.uncounted.is_empty() {
             counted
         } else {
             let known = counted.requests.trim_end_matches('.');
-            instead(
+            overridden(
                 State::Notice,
                 &format!(
                     "{known}; the counts of {} are missing.",
@@ -292,6 +294,7 @@ impl Evidence<'_> {
             .find(|name| self.uncounted.contains(name))
     }
 
+    /// Summarizes the alarms that do not follow from another one. Returns `None` if there are none.
     fn summarize_alarms(&self) -> Option<String> {
         let summarize = |alarm: &Alarm| {
             let name = |node| {
@@ -300,21 +303,22 @@ impl Evidence<'_> {
                     .cloned()
                     .unwrap_or_else(|| format!("machine {node}"))
             };
-            alarm.code.summary(
-                alarm
-                    .node
-                    .filter(|_| alarm.also_on.is_empty())
-                    .map(name)
-                    .as_deref(),
-            )
+
+            // An alarm that is raised on several machines names none of them.
+            let machine = if alarm.also_on.is_empty() {
+                alarm.node.map(name)
+            } else {
+                None
+            };
+            alarm.code.summary(machine.as_deref())
         };
 
-        let roots = Vec::from_iter(
+        let root_alarms = Vec::from_iter(
             self.alarms
                 .iter()
                 .filter(|alarm| alarm.follows_from.is_none()),
         );
-        Some(match roots.as_slice() {
+        Some(match root_alarms.as_slice() {
             [] => return None,
             [one] => summarize(one),
             [one, other] if summarize(one) != summarize(other) => {
@@ -325,14 +329,14 @@ impl Evidence<'_> {
     }
 }
 
-fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
+fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     let minute = traffic.total(&Series::is_request, MINUTE_S);
     let step = traffic.total(&Series::is_request, STEP_S);
     let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
     let is_notable = step.failures > 0.0
         && minute.failures >= NOTABLE_FAILURES_MIN
         && minute.failed_share() >= NOTABLE_SHARE_MIN;
-    // Too few for a notice, as at a quiet site.
+    // These failures are too few for a notice, but are still mentioned, as at a quiet site.
     let has_few_failures = minute.failures > 1.0 && minute.failed_share() >= NOTABLE_SHARE_MIN;
     let share = format!(
         "{:.0} of {:.0} in the last minute ({})",
@@ -347,9 +351,9 @@ fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
     } else {
         worst.map(|change| change.impact)
     };
-    let failing = |state, text: &str| Judgement {
+    let failing = |state, text: &str| Assessment {
         has_failures: true,
-        ..Judgement::new(state, text)
+        ..Assessment::new(state, text)
     };
     let requests = match impact {
         Some(Impact::RequestsFail) if minute.failures > 0.0 => {
@@ -364,19 +368,23 @@ fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
             failing(State::Notice, "Some requests of a client are refused.")
         }
         _ if has_few_failures => failing(State::Ok, &format!("Some requests failed: {share}.")),
-        _ if minute.calls > 0.0 => Judgement::new(State::Ok, "Requests succeed."),
-        _ => Judgement::new(State::Ok, "No request was counted in the last minute."),
+        _ if minute.calls > 0.0 => Assessment::new(State::Ok, "Requests succeed."),
+        _ => Assessment::new(State::Ok, "No request was counted in the last minute."),
     };
 
     // The handler may survive the failure of a server or a bucket, and then no job or timer is
     // involved.
-    let is_of_background = worst.is_some_and(|it| {
-        !(it.series.kind == SERVER || it.series.is_nested()) || !it.effects.is_empty()
+    let is_background_work = worst.is_some_and(|change| {
+        !(change.series.kind == SERVER || change.series.is_nested()) || !change.effects.is_empty()
     });
-    let is_flood = view.changes.iter().all(|it| it.change == "floods");
+    let is_flood = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
-        Some(Impact::WorkFails) if is_of_background => (State::Degraded, "Background work fails."),
-        Some(Impact::WorkSlow) if is_of_background => (State::Degraded, "Background work is slow."),
+        Some(Impact::WorkFails) if is_background_work => {
+            (State::Degraded, "Background work fails.")
+        }
+        Some(Impact::WorkSlow) if is_background_work => {
+            (State::Degraded, "Background work is slow.")
+        }
         Some(Impact::WorkFails) => (State::Degraded, "Calls that the app makes fail."),
         Some(Impact::WorkSlow) => (State::Degraded, "Calls that the app makes are slow."),
         Some(Impact::Changed) if is_flood => {
@@ -387,7 +395,7 @@ fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
             return requests;
         }
     };
-    Judgement {
+    Assessment {
         state: state.max(requests.state),
         remark: Some(remark),
         ..requests

@@ -1,5 +1,5 @@
 //! Builds a support bundle from the files of a machine that fails at every start. A bundle from a
-//! healthy peer has more, but a single machine has only this one.
+//! healthy peer is more complete, but a cluster of one machine has no such peer.
 
 use std::sync::Arc;
 
@@ -16,20 +16,22 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Rescue {
-    /// Fails if the bundle would contain a secret, or if names are to be hidden: only the control
-    /// state knows them all.
+    /// Builds a bundle and keeps it for download. Fails if the bundle would contain a secret, or if
+    /// names are to be hidden, because only the control state lists all names.
     pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
                           leave that out";
             return Err(NodeError::Unsuitable(reason.to_owned()));
         }
-        let seen = self.overview().await?;
-        let found = self.crashes(CrashQuery::default()).await?;
+
+        let overview = self.overview().await?;
+        let listing = self.crashes(CrashQuery::default()).await?;
         let mut crashes = Vec::new();
-        for view in found.crashes.iter().take(BUNDLE_CRASHES) {
+        for view in listing.crashes.iter().take(BUNDLE_CRASHES) {
             crashes.extend(self.crash(view.crash.id.as_str()).await.ok());
         }
+
         let lines_max = if options.small {
             BUNDLE_LOG_LINES / 10
         } else {
@@ -41,11 +43,13 @@ impl Rescue {
                 ..LogQuery::default()
             })
             .await;
-        // Continue without the log: the other parts may explain why the disk does not answer.
+        // Continue without the log, because the other parts may explain why the disk does not
+        // respond.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
             .map_err(|error| error.to_string());
-        let more = found.crashes.len() > BUNDLE_CRASHES;
+
+        let more = listing.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
             (
                 SUMMARY,
@@ -53,33 +57,35 @@ impl Rescue {
             ),
             (
                 "alarms",
-                Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] })),
+                Ok(json!({ "alarms": [{ "alarm": rescue_alarm(&overview) }] })),
             ),
             (
                 "rescue",
                 Ok(
-                    json!({ "state": seen.state, "ends": seen.ends, "release": seen.release, "checks": seen.checks }),
+                    json!({ "state": overview.state, "ends": overview.ends, "release": overview.release, "checks": overview.checks }),
                 ),
             ),
             (
                 "crashes",
-                Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more })),
+                Ok(json!({ "crashes": crashes, "damaged": listing.damaged, "more": more })),
             ),
             ("log", log),
         ];
-        let data = self.0.place.data.clone();
+
+        let data = self.0.location.data.clone();
         let name = self.0.name.clone();
-        let vendor = self.0.age_key.clone();
-        let packing = move || {
-            pack_files(documents, &data, options, &name, vendor.as_ref())
+        let age_key = self.0.age_key.clone();
+        let pack = move || {
+            pack_files(documents, &data, options, &name, age_key.as_ref())
                 .map_err(NodeError::Unsuitable)
         };
-        let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
+        let bundle = Arc::new(worker::block("packing a bundle", pack).await?);
+
         *self.0.bundle.lock() = Some(Arc::clone(&bundle));
         Ok(bundle)
     }
 
-    /// Only the last bundle is kept.
+    /// Returns the bundle with this id. Only the latest bundle is kept.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
         let missing = || NodeError::NotFound {
             what: "bundle",
@@ -94,17 +100,20 @@ impl Rescue {
     }
 }
 
-/// The problem, in the shape of an alarm.
-fn problem(seen: &Overview) -> Value {
-    let reason = seen.last.as_ref().map_or("", |last| last.reason.as_str());
-    let steps = seen
+/// Describes the node's failure in the JSON form of an alarm.
+fn rescue_alarm(overview: &Overview) -> Value {
+    let reason = overview
+        .last
+        .as_ref()
+        .map_or("", |last| last.reason.as_str());
+    let steps = overview
         .steps
         .iter()
         .map(|step| format!("{} {}", step.words, step.command).trim().to_owned());
     json!({
         "code": "rescue",
-        "cause": format!("{} fails at every start. {} {reason}", seen.name, seen.means),
-        "since": seen.since,
+        "cause": format!("{} fails at every start. {} {reason}", overview.name, overview.means),
+        "since": overview.since,
         "to_do": steps.collect::<Vec<_>>().join(" "),
     })
 }

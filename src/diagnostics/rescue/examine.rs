@@ -17,31 +17,33 @@ use ringfort_base::time;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
+/// The progress and the results of an examination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExaminingView {
     pub running: bool,
     /// The part that is being read, or was read last.
     pub part: &'static str,
-    /// Groups and objects read so far.
+    /// The number of journal groups and objects that have been read so far.
     pub read: u64,
-    /// The duration so far.
+    /// How long the examination has run so far.
     pub seconds: u64,
     pub checks: Vec<Check>,
     pub damaged: Vec<DamagedKey>,
 }
 
-/// Runs one examination at a time, and remembers the last.
+/// Runs one examination at a time, and keeps the results of the latest one.
 #[derive(Default)]
-pub(super) struct Examining(Option<Arc<Progress>>);
+pub(super) struct Examiner(Option<Arc<ExaminationTask>>);
 
-struct Progress {
-    began: Instant,
+/// The state that an examination's thread shares with the console.
+struct ExaminationTask {
+    started_at: Instant,
     stop: AtomicBool,
-    seen: Mutex<SeenSoFar>,
+    state: Mutex<ExaminationState>,
 }
 
 #[derive(Default)]
-struct SeenSoFar {
+struct ExaminationState {
     running: bool,
     part: &'static str,
     read: u64,
@@ -49,21 +51,24 @@ struct SeenSoFar {
     found: Examination,
 }
 
-impl Progress {
-    fn seen(&self) -> MutexGuard<'_, SeenSoFar> {
-        self.seen.lock()
+impl ExaminationTask {
+    fn state(&self) -> MutexGuard<'_, ExaminationState> {
+        self.state.lock()
     }
 
-    fn note(&self, seen: &CheckStep<'_>) -> ControlFlow<()> {
-        let mut so_far = self.seen();
-        match seen {
-            CheckStep::Begins(part) => so_far.part = part,
-            CheckStep::Read => so_far.read += 1,
-            CheckStep::Done(check) => so_far.found.checks.push((*check).clone()),
+    /// Records one step of the examination, and breaks if it was stopped or its time is up.
+    fn record_step(&self, step: &CheckStep<'_>) -> ControlFlow<()> {
+        let mut state = self.state();
+        match step {
+            CheckStep::Begins(part) => state.part = part,
+            CheckStep::Read => state.read += 1,
+            CheckStep::Done(check) => state.found.checks.push((*check).clone()),
         }
-        so_far.seconds = self.began.elapsed().as_secs();
-        let over = self.stop.load(Ordering::Relaxed) || self.began.elapsed() >= RESCUE_EXAMINE_MAX;
-        if over {
+        state.seconds = self.started_at.elapsed().as_secs();
+
+        let should_stop =
+            self.stop.load(Ordering::Relaxed) || self.started_at.elapsed() >= RESCUE_EXAMINE_MAX;
+        if should_stop {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -72,68 +77,71 @@ impl Progress {
 
     fn run(&self, data: &Path) {
         let found = match data_dir::lock(data) {
-            // Hold the lock to the end, so that the directory cannot change.
-            Ok(_held) => offline::examine_held(data, &mut |seen| self.note(&seen)),
+            // Hold the lock until the end, so that no other process changes the directory.
+            Ok(_lock) => offline::examine_held(data, &mut |step| self.record_step(&step)),
             Err(error) => Examination {
                 checks: vec![Check::warn("directory", error.to_string())],
                 damaged: Vec::new(),
             },
         };
-        let mut so_far = self.seen();
-        (so_far.found, so_far.running) = (found, false);
+
+        let mut state = self.state();
+        (state.found, state.running) = (found, false);
     }
 }
 
-impl Examining {
-    /// Does nothing if one is running.
-    pub(super) fn begin(&mut self, data: &Path) {
+impl Examiner {
+    /// Starts an examination of the directory `data`, unless one is already running.
+    pub(super) fn start(&mut self, data: &Path) {
         if self.view().is_some_and(|view| view.running) {
             return;
         }
-        let seen = Mutex::new(SeenSoFar {
+
+        let state = Mutex::new(ExaminationState {
             running: true,
-            ..SeenSoFar::default()
+            ..ExaminationState::default()
         });
-        let progress = Arc::new(Progress {
-            began: time::mono(),
+        let task = Arc::new(ExaminationTask {
+            started_at: time::mono(),
             stop: AtomicBool::new(false),
-            seen,
+            state,
         });
-        self.0 = Some(Arc::clone(&progress));
+        self.0 = Some(Arc::clone(&task));
+
         let data: PathBuf = data.to_owned();
         worker::spawn("examining", async move {
-            let reads = Arc::clone(&progress);
-            let done = worker::block("examining the store", move || {
-                reads.run(&data);
+            let for_thread = Arc::clone(&task);
+            let finished = worker::block("examining the store", move || {
+                for_thread.run(&data);
                 Ok(())
             });
-            if let Err(error) = done.await {
-                let mut so_far = progress.seen();
-                so_far
+            if let Err(error) = finished.await {
+                let mut state = task.state();
+                state
                     .found
                     .checks
                     .push(Check::fail("examination", error.to_string()));
-                so_far.running = false;
+                state.running = false;
             }
         });
     }
 
-    /// Asks the examination to stop. Returns whether one was running.
+    /// Signals the examination to stop. Returns whether it was running.
     pub(super) fn stop(&self) -> bool {
-        let Some(progress) = &self.0 else {
+        let Some(task) = &self.0 else {
             return false;
         };
-        progress.stop.store(true, Ordering::Relaxed);
-        progress.seen().running
+        task.stop.store(true, Ordering::Relaxed);
+        task.state().running
     }
 
     pub(super) fn view(&self) -> Option<ExaminingView> {
-        let so_far = self.0.as_ref()?.seen();
-        let Examination { checks, damaged } = so_far.found.clone();
-        let running = so_far.running;
-        let part = so_far.part;
-        let read = so_far.read;
-        let seconds = so_far.seconds;
+        let state = self.0.as_ref()?.state();
+        let Examination { checks, damaged } = state.found.clone();
+        let running = state.running;
+        let part = state.part;
+        let read = state.read;
+        let seconds = state.seconds;
         Some(ExaminingView {
             running,
             part,
@@ -149,7 +157,7 @@ impl Examining {
 mod tests {
     use std::sync::Arc;
 
-    use super::Examining;
+    use super::Examiner;
     use ringfort_store::identity;
 
     #[tokio::test]
@@ -159,20 +167,20 @@ mod tests {
         let dir = data.join("identity");
         std::fs::create_dir_all(&dir).unwrap();
         identity::confirm(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
-        let mut examining = Examining::default();
-        assert!(examining.view().is_none() && !examining.stop());
+        let mut examiner = Examiner::default();
+        assert!(examiner.view().is_none() && !examiner.stop());
 
         // This runtime has one thread, so the first examination cannot finish before the test
         // yields.
-        examining.begin(&data);
-        let first = examining.0.clone().unwrap();
-        examining.begin(&data);
-        assert!(first.seen().running);
-        assert!(Arc::ptr_eq(&first, examining.0.as_ref().unwrap()));
+        examiner.start(&data);
+        let first = examiner.0.clone().unwrap();
+        examiner.start(&data);
+        assert!(first.state().running);
+        assert!(Arc::ptr_eq(&first, examiner.0.as_ref().unwrap()));
 
-        while examining.view().unwrap().running {
+        while examiner.view().unwrap().running {
             tokio::task::yield_now().await;
         }
-        assert!(!examining.view().unwrap().checks.is_empty() && !examining.stop());
+        assert!(!examiner.view().unwrap().checks.is_empty() && !examiner.stop());
     }
 }

@@ -31,23 +31,24 @@ use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
-/// Log lines on the first page and at a terminal.
+/// The number of log lines that the first page and the command line show.
 const RESCUE_LOG_LINES: usize = 20;
-/// Lines that are read to find those. It exceeds what a worker logs about one refusal in a short
-/// run under load.
+/// The number of lines that are read to select the shown ones. It exceeds what a worker logs about
+/// one kind of refusal in a short run under load.
 const RESCUE_LOG_LINES_READ: usize = 4096;
-/// Free bytes that a start needs, capped at a twentieth of the disk. A start writes a journal
-/// segment and some tables.
-const RESCUE_ROOM_BYTES: u64 = 64 * 1024 * 1024;
-/// This much additional space is worth a new start, because somebody must have freed it.
-const RESCUE_ROOM_GAIN_BYTES: u64 = 16 * 1024 * 1024;
+/// The free bytes that a start needs, because it writes a journal segment and some tables. On a
+/// small disk, a twentieth of the disk is enough.
+const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
+/// A gain of this much free space justifies a new start, because somebody must have freed it.
+const FREE_BYTES_GAIN_MIN: u64 = 16 * 1024 * 1024;
 
-/// Reports in one view: those of a crash loop, and a few earlier ones.
+/// The number of crash reports in the overview: those of a crash loop, and a few earlier ones.
 const CRASHES_SHOWN: usize = 10;
 
-/// The name of the check whether another process holds the directory.
-pub(super) const LOCK: &str = "lock";
+/// The name of the check that reports that another process has locked the data directory.
+pub(super) const LOCK_CHECK: &str = "lock";
 
+/// The data directory of a node whose worker is not running.
 #[derive(Debug, Clone)]
 pub struct DataLocation {
     pub data: PathBuf,
@@ -60,16 +61,16 @@ pub struct DataLocation {
 #[schemars(rename = "RescueState")]
 pub enum State {
     Well,
-    /// It failed at too many starts in a row, and its rescue console is running.
+    /// The node failed at too many starts in a row, and its rescue console is running.
     Rescue,
-    /// It is stopped, or between two starts.
+    /// The node is stopped, or between two starts.
     Stopped,
 }
 
-/// The last unclean end.
+/// The last time that the node exited without a clean stop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastView {
-    /// The id of its report, if one could be stored.
+    /// The id of the crash report, if one could be stored.
     pub id: Option<String>,
     pub kind: Kind,
     pub reason: String,
@@ -84,7 +85,7 @@ pub struct StepView {
     pub command: String,
 }
 
-/// The view of a running node.
+/// The response of a node that is running and needs no rescue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RescueNotNeeded")]
 pub struct Well {
@@ -109,16 +110,16 @@ pub struct Overview {
     pub way_back: Option<String>,
     /// The commit that was built.
     pub build: String,
-    /// Consecutive ends, each soon after its start. 0 outside the rescue console.
+    /// How many times in a row the node exited soon after its start. 0 outside the rescue console.
     pub ends: u32,
-    /// When the first of them was.
+    /// When the first of those exits happened.
     #[schemars(transform = schema::time)]
     pub since: Option<String>,
-    /// When a worker is tried again.
+    /// When the node will next try to start.
     #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
     pub last: Option<LastView>,
-    /// What the last end means, in a sentence.
+    /// One sentence that explains the last exit.
     pub means: String,
     /// What to do, in this order.
     pub steps: Vec<StepView>,
@@ -126,47 +127,49 @@ pub struct Overview {
     pub checks: Vec<Check>,
     /// Crash reports of this node, newest first.
     pub crashes: Vec<Short>,
-    /// The last lines of its log.
+    /// The last lines of the node's log.
     pub log: Vec<String>,
     /// How many operators can sign in. Null if that is unreadable.
     pub operators: Option<usize>,
 }
 
 impl DataLocation {
-    /// The overview of a stopped node, from its files.
+    /// Builds the overview of a stopped node from its files.
     pub fn stopped(&self) -> Overview {
         self.overview(None)
     }
 
-    /// Makes the previous release the one that starts next, and returns it. Fails if there is no
-    /// way back.
+    /// Selects the previous release for the next start, and returns its version. Fails if a
+    /// rollback is not possible.
     pub fn go_back(&self) -> Result<String, NodeError> {
-        let chosen = slots::fall_back(&self.data, "an operator took this machine back");
-        let closed = "this machine has no previous release to go back to; nothing was changed";
-        let chosen = chosen.map_err(|source| NodeError::Io {
+        let previous = slots::fall_back(&self.data, "an operator took this machine back");
+        let refusal = "this machine has no previous release to go back to; nothing was changed";
+        let previous = previous.map_err(|source| NodeError::Io {
             doing: "choosing the previous release",
             source,
         })?;
-        chosen.ok_or_else(|| NodeError::Unsuitable(closed.to_owned()))
+        previous.ok_or_else(|| NodeError::Unsuitable(refusal.to_owned()))
     }
 
     pub(super) fn overview(&self, handover: Option<&RescueHandover>) -> Overview {
         let dir = self.data.join("identity");
-        let who = identity::read(&dir).ok().flatten();
-        let node = who.as_ref().map(|who| who.node);
+        let identity = identity::read(&dir).ok().flatten();
+        let node = identity.as_ref().map(|identity| identity.node);
         let crashes = self.crashes_of(node);
         let last = match handover {
             Some(handover) => handover.last.clone(),
-            None => crashes.iter().find(|short| short.fatal).map(end_of),
+            None => crashes.iter().find(|short| short.fatal).map(last_exit_of),
         };
-        let cause = Cause::judge(last.as_ref(), self.lacks_room());
+        let cause = Cause::judge(last.as_ref(), self.is_short_of_space());
+
         let id = last
             .as_ref()
             .and_then(|last| last.id.as_deref())
             .unwrap_or("ID");
-        let name = who.map(|who| who.name).unwrap_or_default();
-        // Replace only whole words. No name of ours has these in capitals.
-        let filled = |command: &str| {
+        let name = identity.map(|identity| identity.name).unwrap_or_default();
+        // Replace the placeholders only as whole words. No other word of a command is `ID` or
+        // `NAME`.
+        let fill_placeholders = |command: &str| {
             let word = |word| match word {
                 "ID" => id,
                 "NAME" if !name.is_empty() => &name,
@@ -174,6 +177,7 @@ impl DataLocation {
             };
             command.split(' ').map(word).collect::<Vec<_>>().join(" ")
         };
+
         let steps = cause.steps().iter();
         Overview {
             state: if handover.is_some() {
@@ -192,7 +196,7 @@ impl DataLocation {
             steps: steps
                 .map(|step| StepView {
                     words: step.words.to_owned(),
-                    command: filled(step.command),
+                    command: fill_placeholders(step.command),
                 })
                 .collect(),
             last: last.map(|last| LastView {
@@ -203,12 +207,13 @@ impl DataLocation {
             }),
             checks: self.checks(),
             crashes: crashes.into_iter().take(CRASHES_SHOWN).collect(),
-            log: self.tail(&name),
+            log: self.log_tail(&name),
             operators: operators::read(&dir).ok().flatten().map(|all| all.len()),
             name,
         }
     }
 
+    /// Returns the crash reports of `node`, or of all nodes if it is `None`, newest first.
     fn crashes_of(&self, node: Option<NodeId>) -> Vec<Short> {
         let mut reports = Crashes::of(&self.data).list().unwrap_or_default().reports;
         reports.retain(|short| node.is_none_or(|node| short.node == node));
@@ -216,7 +221,7 @@ impl DataLocation {
         reports
     }
 
-    /// The matching reports stored here, including those of other nodes.
+    /// Returns the matching reports on this machine, including copies of those of other nodes.
     pub(super) fn crashes(&self, query: &CrashQuery) -> Result<CrashesView, NodeError> {
         let failed = |source| NodeError::Io {
             doing: "looking through crash reports",
@@ -227,65 +232,71 @@ impl DataLocation {
         let found = Crashes::of(&self.data)
             .find(&|report| filter.fits(report), deadline)
             .map_err(failed)?;
+
         let me = identity::read(&self.data.join("identity"))
             .ok()
             .flatten()
-            .map(|who| who.node);
+            .map(|identity| identity.node);
         let view = |crash| CrashView {
             crash,
             kept_on: me.into_iter().collect(),
         };
+
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let unheard = me.filter(|_| found.cut).map(|node| SilentNode {
-            node,
-            reason: reason.to_owned(),
-        });
-        let meant = found
+        let unheard = match me {
+            Some(node) if found.cut => Some(SilentNode {
+                node,
+                reason: reason.to_owned(),
+            }),
+            Some(_) | None => None,
+        };
+
+        let matching = found
             .reports
             .into_iter()
             .rev()
             .filter(|crash| query.takes(crash));
         Ok(CrashesView {
-            crashes: meant.map(view).collect(),
+            crashes: matching.map(view).collect(),
             unheard: unheard.into_iter().collect(),
             damaged: found.damaged,
         })
     }
 
-    pub(crate) fn lacks_room(&self) -> bool {
-        space::measure(&self.data).is_ok_and(|space| space.is_short(self.room_needed(space)))
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        space::measure(&self.data).is_ok_and(|space| space.is_short(self.free_bytes_needed(space)))
     }
 
-    /// Free bytes that a start needs.
-    fn room_needed(&self, space: Space) -> u64 {
-        self.reserve.max(RESCUE_ROOM_BYTES.min(space.total / 20))
+    /// Returns the free bytes that a start needs.
+    fn free_bytes_needed(&self, space: Space) -> u64 {
+        self.reserve.max(START_FREE_BYTES.min(space.total / 20))
     }
 
-    /// The free bytes at which a start is worth trying. `None` if the disk is not short of room.
-    pub(super) fn room_waited_for(&self) -> Option<u64> {
+    /// Returns the free bytes at which a new start is worth trying, or `None` if the disk is not
+    /// short of space.
+    pub(super) fn free_bytes_target(&self) -> Option<u64> {
         let space = space::measure(&self.data).ok()?;
-        let needed = self.room_needed(space);
+        let needed = self.free_bytes_needed(space);
         space
             .is_short(needed)
-            .then(|| needed.min(space.free.saturating_add(RESCUE_ROOM_GAIN_BYTES)))
+            .then(|| needed.min(space.free.saturating_add(FREE_BYTES_GAIN_MIN)))
     }
 
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
+    pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
         space::measure(&self.data).is_ok_and(|space| !space.is_short(bytes))
     }
 
     fn checks(&self) -> Vec<Check> {
-        let mut checks = vec![self.check_room()];
-        match data_dir::troubles(&self.data) {
-            troubles if troubles.is_empty() => {
-                checks.push(Check::ok("rights", "all of it can be read and written"))
-            }
-            troubles => checks.extend(
-                troubles
-                    .into_iter()
-                    .map(|trouble| Check::fail("rights", trouble)),
-            ),
+        let mut checks = vec![self.check_free_space()];
+
+        let troubles = data_dir::troubles(&self.data);
+        if troubles.is_empty() {
+            checks.push(Check::ok("rights", "all of it can be read and written"));
         }
+        for trouble in troubles {
+            checks.push(Check::fail("rights", trouble));
+        }
+
         let dir = self.data.join("identity");
         checks.push(match identity::read(&dir) {
             Ok(Some(Identity { node, cluster, .. })) => {
@@ -297,6 +308,7 @@ impl DataLocation {
             ),
             Err(error) => Check::fail("identity", error.to_string()),
         });
+
         checks.push(match operators::read(&dir) {
             Ok(Some(all)) if !all.is_empty() => {
                 Check::ok("operators", format!("{} can sign in here", all.len()))
@@ -307,20 +319,21 @@ impl DataLocation {
             ),
             Err(error) => Check::warn("operators", format!("nobody can sign in here: {error}")),
         });
+
         if self.data.join("LOCK").exists()
             && let Err(error @ DataDirError::InUse { .. }) = data_dir::lock(&self.data)
         {
-            checks.push(Check::warn(LOCK, error.to_string()));
+            checks.push(Check::warn(LOCK_CHECK, error.to_string()));
         }
         checks
     }
 
-    fn check_room(&self) -> Check {
+    fn check_free_space(&self) -> Check {
         let mib = |bytes: u64| bytes / (1024 * 1024);
         match space::measure(&self.data) {
-            Ok(space) if space.free < self.room_needed(space) => {
+            Ok(space) if space.free < self.free_bytes_needed(space) => {
                 let free = mib(space.free);
-                let needed = mib(self.room_needed(space));
+                let needed = mib(self.free_bytes_needed(space));
                 Check::fail(
                     "room",
                     format!("only {free} MiB are free, and a start needs {needed} MiB: make room"),
@@ -340,31 +353,33 @@ impl DataLocation {
         }
     }
 
-    /// The last lines, oldest first. Under load one refusal would fill them, so only the last of
-    /// each kind is shown.
-    fn tail(&self, name: &str) -> Vec<String> {
-        let want = PageQuery {
+    /// Returns the last lines of the log, oldest first. Under load, one kind of refusal would fill
+    /// all of them, so only the last line of each kind is shown.
+    fn log_tail(&self, name: &str) -> Vec<String> {
+        let query = PageQuery {
             lines_max: RESCUE_LOG_LINES_READ,
             bytes_max: RESCUE_LOG_LINES_READ * 1024,
             ..PageQuery::default()
         };
         let page = logs::reader(self.log_dir())
-            .page(ReadFrom::Before(u64::MAX), &want, &Everything)
+            .page(ReadFrom::Before(u64::MAX), &query, &Everything)
             .unwrap_or_default();
-        let mut seen = BTreeSet::new();
+
+        let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &Record| {
-            // A refusal has the field `problem`, and the note about its dropped lines has `place`.
+            // A refusal has the field `problem`, and a line that counts dropped lines has `place`.
             let kind = record
                 .fields
                 .get("problem")
                 .or_else(|| record.fields.get("place"));
-            kind.is_none_or(|kind| seen.insert((record.message.clone(), kind.clone())))
+            kind.is_none_or(|kind| seen_kinds.insert((record.message.clone(), kind.clone())))
         };
         let records = page
             .lines
             .iter()
             .filter_map(|line| Record::parse(&line.bytes))
             .filter(is_shown);
+
         let mut lines: Vec<String> = records
             .take(RESCUE_LOG_LINES)
             .map(|record| text::line(&record, name))
@@ -391,6 +406,7 @@ impl DataLocation {
             direction,
             lines_max: u32::try_from(query.lines_max).unwrap_or(u32::MAX),
         };
+
         let found = merged::find(&logs::reader(self.log_dir()), &request);
         let found = found.map_err(|source| {
             if source.kind() == std::io::ErrorKind::InvalidInput {
@@ -402,16 +418,19 @@ impl DataLocation {
                 }
             }
         })?;
+
         let mut records: Vec<Record> = found
             .lines
             .iter()
             .filter_map(|line| Record::parse(&line.0))
             .collect();
         let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
+
         // More lines exist if the search stopped early or the page is full.
         let more = found.reached.is_some() || records.len() >= query.lines_max;
         let last = records.last().map(|record| record.key().to_string());
-        let next = last.filter(|_| more);
+        let next = if more { last } else { None };
+
         if direction == Direction::Backward {
             records.reverse();
         }
@@ -431,7 +450,7 @@ impl DataLocation {
     }
 }
 
-fn end_of(short: &Short) -> LastEnd {
+fn last_exit_of(short: &Short) -> LastEnd {
     LastEnd {
         id: Some(short.id.as_str().to_owned()),
         kind: short.kind,
@@ -469,21 +488,21 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_node_is_told_of_from_its_files_and_the_last_end_decides_what_to_do() {
+    fn a_stopped_node_is_described_from_its_files_and_the_last_exit_decides_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation {
+        let location = DataLocation {
             data: dir.path().to_owned(),
             reserve: 0,
         };
         keep(dir.path(), 1, Kind::Exit, true);
         keep(dir.path(), 2, Kind::Panic, true);
         keep(dir.path(), 3, Kind::Panic, false);
-        let seen = place.stopped();
+        let overview = location.stopped();
         assert_eq!(
-            (seen.state, seen.crashes.len(), seen.ends),
+            (overview.state, overview.crashes.len(), overview.ends),
             (State::Stopped, 3, 0)
         );
-        let last = seen.last.unwrap();
+        let last = overview.last.unwrap();
         assert_eq!(
             (last.kind, last.id.unwrap()),
             (
@@ -492,9 +511,11 @@ mod tests {
             )
         );
         assert!(
-            seen.steps[0].command.contains("export 0000000000002-1-"),
+            overview.steps[0]
+                .command
+                .contains("export 0000000000002-1-"),
             "{:?}",
-            seen.steps
+            overview.steps
         );
         assert!(
             !dir.path().join("LOCK").exists() && !dir.path().join("blackbox").exists(),
@@ -505,21 +526,21 @@ mod tests {
     #[test]
     fn a_full_disk_comes_before_every_other_reason() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation {
+        let location = DataLocation {
             data: dir.path().to_owned(),
             reserve: u64::MAX,
         };
         keep(dir.path(), 1, Kind::Panic, true);
-        let seen = place.overview(Some(&RescueHandover {
+        let overview = location.overview(Some(&RescueHandover {
             ends: 5,
             ..RescueHandover::default()
         }));
         assert!(
-            seen.means.contains("full") && seen.steps[0].words.contains("Make room"),
-            "{seen:?}"
+            overview.means.contains("full") && overview.steps[0].words.contains("Make room"),
+            "{overview:?}"
         );
         assert_eq!(
-            (seen.state, seen.checks[0].verdict),
+            (overview.state, overview.checks[0].verdict),
             (State::Rescue, Verdict::Fail)
         );
     }
@@ -527,18 +548,18 @@ mod tests {
     #[test]
     fn a_log_that_nobody_began_is_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation {
+        let location = DataLocation {
             data: dir.path().to_owned(),
             reserve: 0,
         };
-        let page = place.log(&LogQuery::default(), "n1").unwrap();
+        let page = location.log(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty() && page.next.is_none(), "{page:?}");
     }
 
     #[test]
     fn one_refusal_does_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation {
+        let location = DataLocation {
             data: dir.path().to_owned(),
             reserve: 0,
         };
@@ -546,13 +567,13 @@ mod tests {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
-        let mut writer = Writer::open(&place.log_dir(), bounds, logs::read_mark).unwrap();
+        let mut writer = Writer::open(&location.log_dir(), bounds, logs::read_mark).unwrap();
         let refusals = std::iter::repeat_n(("a request was not served", Some("recovering")), 2000);
-        let said = [("the disk fails", None)]
+        let lines = [("the disk fails", None)]
             .into_iter()
             .chain(refusals)
             .chain([("the worker ended", None)]);
-        for (n, (message, problem)) in (1..).zip(said) {
+        for (n, (message, problem)) in (1..).zip(lines) {
             let record = Record {
                 stamp: Stamp::of_ms(n),
                 node: NodeId(1),
@@ -572,7 +593,7 @@ mod tests {
                 .unwrap();
         }
         writer.flush().unwrap();
-        let log = place.stopped().log;
+        let log = location.stopped().log;
         assert!(
             log.len() == 3
                 && log[0].contains("the disk fails")

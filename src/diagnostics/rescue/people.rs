@@ -1,5 +1,5 @@
-//! Signs operators in to the rescue console, with their passwords from the node's last run and the
-//! usual throttling. Sessions live in memory and end with the process.
+//! Signs operators in to the rescue console. It checks the passwords that the node stored during
+//! its last run, with the usual throttling. Sessions are kept in memory and end with the process.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -24,54 +24,58 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::Operator;
 
-/// Concurrent sessions of a rescue console. Beyond this the oldest is dropped.
+/// The limit on sessions of a rescue console. At the limit, a new session replaces the oldest.
 const RESCUE_SESSIONS_MAX: usize = 64;
 
-pub(super) struct People {
-    identity: PathBuf,
+/// Throttles sign-ins to the rescue console, and holds its sessions.
+pub(super) struct SignIns {
+    identity_dir: PathBuf,
     hasher: Hasher,
     guard: Mutex<Guard>,
-    /// Oldest first.
-    sessions: Mutex<VecDeque<Known>>,
-    began: Instant,
+    /// The open sessions, oldest first.
+    sessions: Mutex<VecDeque<RescueSession>>,
+    started_at: Instant,
 }
 
-struct Known {
+struct RescueSession {
     key: SessionKey,
     user: String,
     scopes: Vec<Scope>,
-    until: Instant,
+    expires_at: Instant,
 }
 
-impl People {
-    pub(super) fn new(identity: PathBuf) -> Result<Self, NodeError> {
+impl SignIns {
+    pub(super) fn new(identity_dir: PathBuf) -> Result<Self, NodeError> {
         Ok(Self {
-            identity,
+            identity_dir,
             hasher: Hasher::default(),
             guard: Mutex::new(Guard::new(&random_secret()?)),
             sessions: Mutex::default(),
-            began: time::mono(),
+            started_at: time::mono(),
         })
     }
 
+    /// Returns the milliseconds since the console's start, which are the clock for throttling.
     fn now_ms(&self) -> u64 {
-        time::millis(time::mono().saturating_duration_since(self.began))
+        time::millis(time::mono().saturating_duration_since(self.started_at))
     }
 
-    fn begin(&self, user: &str, scopes: Vec<Scope>) -> Result<Session, NodeError> {
+    fn open_session(&self, user: &str, scopes: Vec<Scope>) -> Result<Session, NodeError> {
         let secret = codec::base64url(&random_secret()?);
         let key = checksum::sha256(&[secret.as_bytes()]);
         let expires = WallTime::now() + SESSION_TTL;
+
         let mut sessions = self.sessions.lock();
         while sessions.len() >= RESCUE_SESSIONS_MAX {
             sessions.pop_front();
         }
-        sessions.push_back(Known {
+        sessions.push_back(RescueSession {
             key,
             user: user.to_owned(),
             scopes,
-            until: time::mono() + SESSION_TTL,
+            expires_at: time::mono() + SESSION_TTL,
         });
+
         Ok(Session {
             secret: Redacted::new(secret),
             user: user.to_owned(),
@@ -87,30 +91,34 @@ impl Rescue {
         password: Redacted<String>,
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
-        let people = &self.0.people;
-        let attempt = people.guard.lock().begin(name, from, people.now_ms())?;
-        let possible =
+        let sign_ins = &self.0.sign_ins;
+        let attempt = sign_ins.guard.lock().begin(name, from, sign_ins.now_ms())?;
+
+        // An overlong name or password is replaced by an empty one, so it fails like any wrong one.
+        let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
-        let (name, password) = if possible {
+        let (name, password) = if is_within_limits {
             (name, password)
         } else {
             ("", Redacted::new(String::new()))
         };
+
         let operator = match self.operator(name).await {
             Ok(operator) => operator,
             Err(error) => {
-                people.guard.lock().not_carried_out(&attempt);
+                sign_ins.guard.lock().not_carried_out(&attempt);
                 return Err(error.into());
             }
         };
+
         let hash = operator
             .as_ref()
             .map(|operator| operator.password_hash.clone());
-        match people.hasher.verify(password, hash).await {
+        match sign_ins.hasher.verify(password, hash).await {
             Ok(true) => {
-                people.guard.lock().succeeded(&attempt);
+                sign_ins.guard.lock().succeeded(&attempt);
                 tracing::warn!(operator = name, "somebody signed in to the rescue console");
-                Ok(people.begin(
+                Ok(sign_ins.open_session(
                     name,
                     operator.map(|operator| operator.scopes).unwrap_or_default(),
                 )?)
@@ -123,40 +131,41 @@ impl Rescue {
                 Err(SignInError::Wrong)
             }
             Err(error) => {
-                people.guard.lock().not_carried_out(&attempt);
+                sign_ins.guard.lock().not_carried_out(&attempt);
                 Err(error.into())
             }
         }
     }
 
-    /// Reads the file at each sign-in, because sign-ins are rare and the file may have been
-    /// repaired meanwhile.
+    /// Looks up an operator. The file is read at each sign-in, because sign-ins are rare and the
+    /// file may have been repaired meanwhile.
     async fn operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
-        let identity = self.0.people.identity.clone();
+        let identity_dir = self.0.sign_ins.identity_dir.clone();
         let name = name.to_owned();
-        self.look("reading who may sign in", move |_place| {
+        self.run_on_disk("reading who may sign in", move |_location| {
             let failed = |error| NodeError::Io {
                 doing: "reading who may sign in",
                 source: std::io::Error::other(error),
             };
-            Ok(operators::read(&identity)
+            Ok(operators::read(&identity_dir)
                 .map_err(failed)?
                 .and_then(|mut all| all.remove(&name)))
         })
         .await
     }
 
-    /// The owner of a session, or `None` if it has ended.
+    /// Returns the caller that owns a session, or `None` if the session is unknown or has ended.
     pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Option<Caller> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let now = time::mono();
-        let sessions = self.0.people.sessions.lock();
-        let known = sessions
+        let sessions = self.0.sign_ins.sessions.lock();
+        let session = sessions
             .iter()
-            .find(|known| known.key == key && now < known.until)?;
+            .find(|session| session.key == key && now < session.expires_at)?;
+
         Some(Caller {
-            name: known.user.as_str().into(),
-            scopes: known.scopes.as_slice().into(),
+            name: session.user.as_str().into(),
+            scopes: session.scopes.as_slice().into(),
             via: Via::Session,
             session: Some(key),
             ..Caller::anonymous(from)
@@ -165,10 +174,10 @@ impl Rescue {
 
     pub fn sign_out(&self, caller: &Caller) {
         self.0
-            .people
+            .sign_ins
             .sessions
             .lock()
-            .retain(|known| Some(known.key) != caller.session);
+            .retain(|session| Some(session.key) != caller.session);
     }
 }
 
@@ -263,7 +272,13 @@ mod tests {
     async fn of_too_many_sessions_the_oldest_goes() {
         let dir = tempfile::tempdir().unwrap();
         let rescue = rescue(dir.path());
-        let begin = || rescue.0.people.begin("ann", vec![Scope::Admin]).unwrap();
+        let begin = || {
+            rescue
+                .0
+                .sign_ins
+                .open_session("ann", vec![Scope::Admin])
+                .unwrap()
+        };
         let first = begin();
         let second = begin();
         (0..RESCUE_SESSIONS_MAX - 1).for_each(|_| drop(begin()));

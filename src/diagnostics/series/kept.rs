@@ -35,12 +35,13 @@ impl Series {
         }
     }
 
-    /// Continues from the stored history.
+    /// Loads the stored history, and continues its monotonic time across the downtime.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
         let Some(last) = stored.minutes.last() else {
             return;
         };
-        self.lived_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
+
+        self.mono_offset_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
         self.coarse
             .extend(stored.minutes.into_iter().take(self.coarse.capacity()));
         self.hourly

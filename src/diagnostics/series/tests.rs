@@ -181,7 +181,7 @@ fn forecast_of(minutes: u64, free: impl Fn(u64) -> u64) -> Forecast {
 }
 
 #[test]
-fn a_forecast_says_when_and_when_nobody_can_say() {
+fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
     assert_eq!(
         forecast_of(5, |_| 9000 * MIB),
         Forecast::TooEarly {

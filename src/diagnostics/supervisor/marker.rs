@@ -1,5 +1,5 @@
 //! The run marker is a file that exists while a node runs. It is removed after a clean stop, or
-//! once the end is reported. If it exists at a start, the last run ended together with its
+//! once a crash is reported. If it exists at a start, the last run ended together with its
 //! supervisor, as in a power loss.
 
 use std::io::Read;
@@ -20,13 +20,14 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::Identity;
 use ringfort_store::{data_dir, identity};
 
-/// The file holds only a few numbers.
-const BYTES_MAX: u64 = 4096;
-/// Under the data directory.
-const FILE: &str = "blackbox/running.json";
+/// The limit on reading the marker, which holds only a few numbers.
+const MARKER_BYTES_MAX: u64 = 4096;
+/// The marker's path within the data directory.
+const MARKER_FILE: &str = "blackbox/running.json";
 
+/// The content of the marker.
 #[derive(Debug, Serialize, Deserialize)]
-struct Running {
+struct MarkerContent {
     boot: String,
     supervisor: u32,
     worker: u32,
@@ -39,76 +40,85 @@ struct Running {
 pub struct Marker {
     path: PathBuf,
     /// The pid of the worker that the file names, once it is written.
-    of: Option<u32>,
-    /// The previous run's last sign of life, in wall milliseconds.
-    alive_ms: Option<u64>,
+    worker_pid: Option<u32>,
+    /// When the previous run was last known to be active, in wall milliseconds.
+    last_active_ms: Option<u64>,
 }
 
 impl Marker {
-    /// Call it before the first worker starts, because that worker adds its own signs of life.
-    pub fn of(data: &Path) -> Self {
-        let path = data.join(FILE);
-        let alive_ms = if path.exists() {
-            last_sign_of_life(data)
+    /// Reads when the previous run was last active. Call it before the first worker starts, because
+    /// that worker writes to the same logs.
+    pub fn open(data: &Path) -> Self {
+        let path = data.join(MARKER_FILE);
+        let last_active_ms = if path.exists() {
+            last_activity_ms(data)
         } else {
             None
         };
         Self {
             path,
-            of: None,
-            alive_ms,
+            worker_pid: None,
+            last_active_ms,
         }
     }
 
-    /// Writes the marker once the worker holds the directory. The first write returns a report
-    /// about the previous run if that left its marker behind.
-    pub fn note_holding(&mut self, holds: bool, worker: u32, data: &Path) -> Option<Report> {
-        if !holds || self.of == Some(worker) {
+    /// Writes the marker once the worker has locked the data directory. The first write returns a
+    /// report about the previous run, if that run left its marker behind.
+    pub fn write_if_locked(
+        &mut self,
+        holds_data_dir: bool,
+        worker: u32,
+        data: &Path,
+    ) -> Option<Report> {
+        if !holds_data_dir || self.worker_pid == Some(worker) {
             return None;
         }
-        let before = if self.of.is_none() {
-            self.found()
+
+        let previous = if self.worker_pid.is_none() {
+            self.read_previous()
         } else {
             None
         };
-        let reported = before.and_then(|before| report(&before, self.alive_ms, data));
-        self.of = Some(worker);
-        let now = Running {
+        let report = previous
+            .and_then(|previous| report_unobserved_exit(&previous, self.last_active_ms, data));
+
+        self.worker_pid = Some(worker);
+        let content = MarkerContent {
             boot: procfs::boot_id(),
             supervisor: std::process::id(),
             worker,
             started: WallTime::now().rfc3339(),
             oom_kills: procfs::oom_kills(),
         };
-        let written = serde_json::to_vec(&now).map_err(std::io::Error::other);
-        if let Err(error) = written.and_then(|bytes| data_dir::write_whole(&self.path, &bytes)) {
+        let encoded = serde_json::to_vec(&content).map_err(std::io::Error::other);
+        if let Err(error) = encoded.and_then(|bytes| data_dir::write_whole(&self.path, &bytes)) {
             tracing::warn!(%error, "it cannot be noted that this node runs; if all of it is killed nobody will know");
         }
-        reported
+        report
     }
 
-    fn found(&self) -> Option<Running> {
+    fn read_previous(&self) -> Option<MarkerContent> {
         let mut bytes = Vec::new();
         std::fs::File::open(&self.path)
             .ok()?
-            .take(BYTES_MAX)
+            .take(MARKER_BYTES_MAX)
             .read_to_end(&mut bytes)
             .ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// Call it when the run ended cleanly or its end is reported.
+    /// Removes the marker. Call it after a clean stop, or once the crash is reported.
     pub fn remove(&mut self) {
         // Remove only this supervisor's marker: another process may hold the directory.
-        if self.of.is_some() {
+        if self.worker_pid.is_some() {
             let _missing = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// When the node last wrote its figures (every ten seconds) or its timeline. The log does not
-/// count, because a refused start writes to it too.
-fn last_sign_of_life(data: &Path) -> Option<u64> {
+/// Returns when the node last wrote its figures (every ten seconds) or its timeline. The log does
+/// not count, because a refused start writes to it too.
+fn last_activity_ms(data: &Path) -> Option<u64> {
     let last_line = |log: &str| {
         logs::reader(data.join(blackbox::DIR).join(log))
             .tail(1)
@@ -122,16 +132,21 @@ fn last_sign_of_life(data: &Path) -> Option<u64> {
         .max()
 }
 
-/// Reports the possible causes of an end that no process observed.
-fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report> {
+/// Builds and stores a report with the possible causes of an exit that no process observed.
+fn report_unobserved_exit(
+    previous: &MarkerContent,
+    last_active_ms: Option<u64>,
+    data: &Path,
+) -> Option<Report> {
     // A report without a node would be useless to peers.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
-    let Running {
+
+    let MarkerContent {
         boot,
         started,
         oom_kills,
         ..
-    } = before;
+    } = previous;
     let reason = if *boot == procfs::boot_id() {
         let memory = if procfs::no_oom_kill_since(*oom_kills) {
             format!(", and {}", classify::NO_OOM_KILL)
@@ -148,11 +163,12 @@ fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report
              its disk could not be written; it had run since {started}"
         )
     };
+
     let mut report = classify::report(node, Kind::Power, reason, &CrashContext::default())?;
     report.name = name;
     report.since_ms = time::parse_rfc3339(started);
     // A clock that was ahead must not date the crash after its report.
-    report.at_ms = alive_ms
+    report.at_ms = last_active_ms
         .max(report.since_ms)
         .map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));
     report.at = time::rfc3339(report.at_ms);
@@ -160,11 +176,13 @@ fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report
         .since_ms
         .map_or(0, |since_ms| report.at_ms.saturating_sub(since_ms));
     let report = report.finish();
+
     tracing::warn!(
         id = report.id.as_str(),
         reason = report.reason,
         "the run before ended as a whole"
     );
+
     let crashes = Crashes::of(data);
     if let Err(error) = crashes
         .keep(&report)
@@ -182,7 +200,7 @@ mod tests {
 
     use serde_json::json;
 
-    use super::{FIGURES_DIR, FILE, Marker, Stamp, TIMELINE_DIR};
+    use super::{FIGURES_DIR, MARKER_FILE, Marker, Stamp, TIMELINE_DIR};
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time::{self, WallTime};
@@ -213,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_run_is_dated_by_its_last_sign_of_life() {
+    fn a_killed_run_is_dated_by_its_last_activity() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         std::fs::create_dir(data.join("blackbox")).unwrap();
@@ -222,24 +240,24 @@ mod tests {
         identity::confirm(&data.join("identity"), &who).unwrap();
         let now_ms = WallTime::now().as_millis();
         let started_ms = now_ms - 600_000;
-        let alive_ms = now_ms - 120_000;
+        let last_active_ms = now_ms - 120_000;
         let running = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
-        std::fs::write(data.join(FILE), running.to_string()).unwrap();
+        std::fs::write(data.join(MARKER_FILE), running.to_string()).unwrap();
         write_line(data, TIMELINE_DIR, started_ms);
-        write_line(data, FIGURES_DIR, alive_ms);
-        let mut marker = Marker::of(data);
+        write_line(data, FIGURES_DIR, last_active_ms);
+        let mut marker = Marker::open(data);
         // The new worker writes before its supervisor sees that it holds the directory.
         write_line(data, TIMELINE_DIR, now_ms);
-        let report = marker.note_holding(true, 7, data).unwrap();
-        assert_eq!((report.at_ms, report.uptime_ms), (alive_ms, 480_000));
+        let report = marker.write_if_locked(true, 7, data).unwrap();
+        assert_eq!((report.at_ms, report.uptime_ms), (last_active_ms, 480_000));
         assert!(
-            report.at == time::rfc3339(alive_ms) && report.id.made_ms() >= now_ms,
+            report.at == time::rfc3339(last_active_ms) && report.id.made_ms() >= now_ms,
             "{report:?}"
         );
     }
 
     #[test]
-    fn a_run_that_was_never_ended_is_reported_once_and_says_whether_the_machine_restarted() {
+    fn a_killed_run_is_reported_once_with_whether_the_machine_restarted() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         std::fs::create_dir(data.join("blackbox")).unwrap();
@@ -247,19 +265,19 @@ mod tests {
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
         assert_eq!(
-            Marker::of(data).note_holding(true, 7, data),
+            Marker::open(data).write_if_locked(true, 7, data),
             None,
             "the first run"
         );
-        let mut second = Marker::of(data);
+        let mut second = Marker::open(data);
         assert_eq!(
-            second.note_holding(false, 8, data),
+            second.write_if_locked(false, 8, data),
             None,
             "the directory is another's"
         );
-        let made = second.note_holding(true, 8, data).unwrap();
+        let made = second.write_if_locked(true, 8, data).unwrap();
         assert_eq!(
-            second.note_holding(true, 9, data),
+            second.write_if_locked(true, 9, data),
             None,
             "its own worker before"
         );
@@ -286,7 +304,7 @@ mod tests {
             .unwrap()
             .replace(&procfs::boot_id(), "another");
         std::fs::write(&path, marked).unwrap();
-        let report = Marker::of(data).note_holding(true, 1, data).unwrap();
+        let report = Marker::open(data).write_if_locked(true, 1, data).unwrap();
         assert!(
             report.reason.contains("machine restarted"),
             "{}",
@@ -294,7 +312,7 @@ mod tests {
         );
         second.remove();
         assert_eq!(
-            Marker::of(data).note_holding(true, 2, data),
+            Marker::open(data).write_if_locked(true, 2, data),
             None,
             "stopped in order"
         );

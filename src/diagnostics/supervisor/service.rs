@@ -5,30 +5,30 @@ use tokio::task::JoinHandle;
 
 use ringfort_runtime::worker;
 
-/// Reports that a worker or a rescue console answers requests.
-pub fn is_ready() {
-    let _nobody_listens = sd_notify::notify(&[NotifyState::Ready]);
+/// Notifies systemd that a worker or a rescue console serves requests.
+pub fn notify_ready() {
+    let _best_effort = sd_notify::notify(&[NotifyState::Ready]);
 }
 
 /// Feeds systemd's watchdog until it is dropped.
-pub struct Beat(JoinHandle<()>);
+pub struct SystemdWatchdog(JoinHandle<()>);
 
-impl Beat {
-    /// `None` if systemd's watchdog is off.
+impl SystemdWatchdog {
+    /// Starts the task that feeds the watchdog. Returns `None` if systemd's watchdog is off.
     #[must_use]
-    pub fn begin() -> Option<Self> {
-        let every = sd_notify::watchdog_enabled()? / 3;
+    pub fn start_feeding() -> Option<Self> {
+        let period = sd_notify::watchdog_enabled()? / 3;
         Some(Self(worker::spawn("watchdog of systemd", async move {
-            let mut tick = tokio::time::interval(every);
+            let mut tick = tokio::time::interval(period);
             loop {
                 tick.tick().await;
-                let _nobody_listens = sd_notify::notify(&[NotifyState::Watchdog]);
+                let _best_effort = sd_notify::notify(&[NotifyState::Watchdog]);
             }
         })))
     }
 }
 
-impl Drop for Beat {
+impl Drop for SystemdWatchdog {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -28,69 +28,72 @@ use ringfort_store::{data_dir, identity, space};
 /// How long a process may take after SIGABRT before it is killed.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ticks between two samples of the worker's resource use: two seconds.
-const VITALS_EVERY: u32 = 8;
+/// The number of ticks between two samples of the worker's resource use, which is two seconds.
+const RESOURCE_SAMPLE_TICKS: u32 = 8;
 
+/// What the supervisor remembers of a worker's last unclean exit.
 pub(super) struct LastExit {
     /// The report that peers have yet to get, whether or not it reached the disk.
-    pub(super) new: Option<Report>,
-    /// The report goes to peers.
-    told: bool,
+    pub(super) unsent_report: Option<Report>,
+    /// Whether the report has been or will be sent to peers.
+    is_reported: bool,
     pub(super) end: LastEnd,
     fingerprint: String,
 }
 
 impl LastExit {
     /// Whether `report` has the same cause, and that cause is already reported.
-    pub(super) fn is_of(&self, report: &Report) -> bool {
-        self.told && self.fingerprint == report.fingerprint
+    pub(super) fn has_same_cause(&self, report: &Report) -> bool {
+        self.is_reported && self.fingerprint == report.fingerprint
     }
 
-    /// Records a repeat of the same end.
-    pub(super) fn once_more(mut self, report: &Report) -> Self {
+    /// Records an exit with the same cause, which gets no report of its own.
+    pub(super) fn record_repeat(mut self, report: &Report) -> Self {
         tracing::error!(
             reason = report.reason,
             "it ended as before; no further report is kept"
         );
-        (self.new, self.end.at_ms) = (None, report.at_ms);
+        self.unsent_report = None;
+        self.end.at_ms = report.at_ms;
         self
     }
 }
 
+/// What the supervisor observes of one worker process.
 pub(super) struct WatchedWorker {
     data: PathBuf,
-    deck: Option<CrashBuffer>,
+    crash_buffer: Option<CrashBuffer>,
     stacks: Option<StackBuffer>,
-    /// The threads that were asked for snapshots at the last tick, because the worker hangs.
-    sampled: Option<io::Result<Vec<Thread>>>,
-    /// Where it hung.
+    /// The threads whose stack snapshots were requested at the last tick, because the worker hangs.
+    snapshot_threads: Option<io::Result<Vec<Thread>>>,
+    /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
     started: Instant,
-    dog: Watchdog,
-    looks: u32,
-    /// When it was sent SIGABRT because it hung.
-    bitten: Option<Instant>,
+    watchdog: Watchdog,
+    checks: u32,
+    /// When the worker was sent SIGABRT because it hung.
+    aborted_at: Option<Instant>,
     pid: u32,
-    /// Its control group, and that group's earlier count of kills for memory.
-    group: Option<(Group, u64)>,
-    /// [`procfs::oom_kills`] at the worker's start.
+    /// The worker's cgroup, and the number of OOM kills in it when it was first seen.
+    cgroup: Option<(Group, u64)>,
+    /// The value of [`procfs::oom_kills`] at the worker's start.
     oom_kills: Option<u64>,
     /// The count of refused threads at the worker's start.
-    refused: Option<u64>,
+    refused_threads_at_start: Option<u64>,
     memory: Memory,
     open_files: Option<u64>,
     address_limit: Option<u64>,
     threads: Vec<String>,
-    /// The report that was made while it hung.
-    hung: Option<Report>,
+    /// The report that was made while the worker hung.
+    hang_report: Option<Report>,
     /// Bytes of the supervisor's log that were passed to the worker.
-    said: u64,
+    log_bytes_forwarded: u64,
 }
 
 impl WatchedWorker {
     pub(super) fn new(data: &Path) -> Self {
-        let deck = flight::make();
-        if let Err(error) = &deck {
+        let crash_buffer = flight::make();
+        if let Err(error) = &crash_buffer {
             tracing::warn!(%error, "no flight deck: if the worker fails its report will say little");
         }
 
@@ -101,24 +104,24 @@ impl WatchedWorker {
 
         Self {
             data: data.to_owned(),
-            deck: deck.ok(),
+            crash_buffer: crash_buffer.ok(),
             stacks: stacks.ok(),
-            sampled: None,
+            snapshot_threads: None,
             hang_backtrace: None,
             started: time::mono(),
-            dog: Watchdog::default(),
-            looks: 0,
-            bitten: None,
+            watchdog: Watchdog::default(),
+            checks: 0,
+            aborted_at: None,
             pid: 0,
-            group: None,
+            cgroup: None,
             oom_kills: None,
-            refused: None,
+            refused_threads_at_start: None,
             memory: Memory::default(),
             open_files: None,
             address_limit: None,
             threads: Vec::new(),
-            hung: None,
-            said: 0,
+            hang_report: None,
+            log_bytes_forwarded: 0,
         }
     }
 
@@ -127,9 +130,9 @@ impl WatchedWorker {
         &mut self,
         start: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
     ) -> io::Result<T> {
-        self.note_group();
+        self.refresh_cgroup();
         self.oom_kills = procfs::oom_kills();
-        self.refused = cgroup::thread_limit().map(|limit| limit.refused);
+        self.refused_threads_at_start = cgroup::thread_limit().map(|limit| limit.refused);
 
         let with_stacks = |mut variables: Vec<_>| match &self.stacks {
             Some(buffer) => buffer.hand_to(|number| {
@@ -138,38 +141,42 @@ impl WatchedWorker {
             }),
             None => start(variables),
         };
-        match &self.deck {
-            Some(deck) => deck.hand_to(|number| with_stacks(vec![(flight::CRASH_BUFFER, number)])),
+        match &self.crash_buffer {
+            Some(crash_buffer) => {
+                crash_buffer.hand_to(|number| with_stacks(vec![(flight::CRASH_BUFFER, number)]))
+            }
             None => with_stacks(Vec::new()),
         }
     }
 
-    /// The earlier count must belong to the current group, and an operator may move the process to
-    /// another.
-    fn note_group(&mut self) {
+    /// Takes a new baseline of OOM kills if the cgroup has changed. An operator may move the
+    /// process to another cgroup, and the baseline must belong to the current one.
+    fn refresh_cgroup(&mut self) {
         let group = Group::own();
-        if group.as_ref() != self.group.as_ref().map(|(known, _)| known) {
-            self.group = group.map(|group| {
+        if group.as_ref() != self.cgroup.as_ref().map(|(known, _)| known) {
+            self.cgroup = group.map(|group| {
                 let killed = group.killed();
                 (group, killed)
             });
         }
     }
 
-    /// Whether the worker has taken its directory.
-    pub(super) fn holds(&self) -> bool {
-        self.deck
+    /// Whether the worker has locked its data directory.
+    pub(super) fn holds_data_dir(&self) -> bool {
+        self.crash_buffer
             .as_ref()
-            .is_some_and(|deck| deck.stage() >= Stage::Holds)
+            .is_some_and(|crash_buffer| crash_buffer.stage() >= Stage::Holds)
     }
 
     /// Passes the supervisor's log lines to the worker, once the worker keeps a log.
-    pub(super) fn pass_on(&mut self, logs: &Logs) {
-        if let Some(deck) = self.deck.as_ref().filter(|deck| deck.is_heard()) {
-            self.said = logs
-                .take_waiting()
-                .iter()
-                .fold(self.said, |said, record| deck.say(said, &record.encode()));
+    pub(super) fn forward_logs(&mut self, logs: &Logs) {
+        if let Some(crash_buffer) = &self.crash_buffer
+            && crash_buffer.is_heard()
+        {
+            for record in &logs.take_waiting() {
+                self.log_bytes_forwarded =
+                    crash_buffer.say(self.log_bytes_forwarded, &record.encode());
+            }
         }
     }
 
@@ -179,20 +186,20 @@ impl WatchedWorker {
     }
 
     /// Checks the worker. Returns the signal to send if it hangs.
-    pub(super) fn look(&mut self, pid: u32) -> Option<Signal> {
+    pub(super) fn check(&mut self, pid: u32) -> Option<Signal> {
         self.pid = pid;
-        if let Some(since) = self.bitten {
+        if let Some(since) = self.aborted_at {
             return (since.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
         }
 
-        if let Some(threads) = self.sampled.take() {
+        if let Some(threads) = self.snapshot_threads.take() {
             let backtrace = self
                 .stacks
                 .as_ref()
                 .map(|buffer| buffer.during_hang(&threads?));
             self.hang_backtrace =
                 backtrace.map(|result| result.unwrap_or_else(Backtrace::unavailable));
-            self.bitten = Some(time::mono());
+            self.aborted_at = Some(time::mono());
             tracing::error!(
                 pid,
                 "the worker lives but its runtime does not turn; it is ended"
@@ -200,47 +207,52 @@ impl WatchedWorker {
             return Some(Signal::ABORT);
         }
 
-        if self.looks.is_multiple_of(VITALS_EVERY) {
-            self.note_group();
-            self.memory = procfs::memory(pid, self.group.as_ref().map(|(group, _)| group));
+        if self.checks.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
+            self.refresh_cgroup();
+            self.memory = procfs::memory(pid, self.cgroup.as_ref().map(|(group, _)| group));
             self.open_files = procfs::open_file_count(pid);
             self.address_limit = procfs::address_space_limit(pid);
         }
-        self.looks = self.looks.wrapping_add(1);
-        let deck = self
-            .deck
+        self.checks = self.checks.wrapping_add(1);
+
+        let crash_buffer = self
+            .crash_buffer
             .as_ref()
-            .filter(|deck| deck.stage() == Stage::Holds)?;
-        let is_dead = self.dog.look(Uptime::now().as_millis(), deck.beats());
-        if !is_dead || procfs::is_stopped(pid) {
+            .filter(|crash_buffer| crash_buffer.stage() == Stage::Holds)?;
+        let is_hung = self
+            .watchdog
+            .look(Uptime::now().as_millis(), crash_buffer.beats());
+        if !is_hung || procfs::is_stopped(pid) {
             return None;
         }
 
         // What each thread waits for explains a deadlock, and cannot be read after the end.
         self.threads = procfs::describe_threads(pid);
         // The threads have until the next tick to write their snapshots.
-        self.sampled = Some(stacks::request_snapshots(pid));
+        self.snapshot_threads = Some(stacks::request_snapshots(pid));
         None
     }
 
-    /// The report about a hung worker, once. Peers get it at once, because the worker may not end
-    /// until its disk answers. Does not touch the disk.
-    pub(super) fn hang(&mut self) -> Option<Report> {
-        if self.bitten.is_none() || self.hung.is_some() {
+    /// Returns the report about a hung worker, but only once. Peers get it immediately, because the
+    /// worker may not exit until its disk responds. This does not touch the disk.
+    pub(super) fn hang_report(&mut self) -> Option<Report> {
+        if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
         }
+
         let crash_context = self
-            .deck
+            .crash_buffer
             .as_ref()
             .map(CrashBuffer::crash_context)
             .unwrap_or_default();
         let node = NodeId(crash_context.who.as_ref()?.node);
         let findings = self.findings(None, None, false, &crash_context);
         let (kind, reason) = findings.judge();
+
         let mut report = classify::report(node, kind, reason, &crash_context)?;
-        self.add_vitals(&mut report);
+        self.add_resource_use(&mut report);
         let report = stacks::finish_report(report, self.hang_backtrace.clone());
-        self.hung = Some(report.clone());
+        self.hang_report = Some(report.clone());
         Some(report)
     }
 
@@ -248,16 +260,16 @@ impl WatchedWorker {
         &'f self,
         status: Option<ExitStatus>,
         out_of_memory: Option<Option<u64>>,
-        asked_to_stop: bool,
+        was_stop_requested: bool,
         crash_context: &'f CrashContext,
     ) -> Findings<'f> {
         Findings {
             status,
-            bitten: self.bitten.is_some(),
+            bitten: self.aborted_at.is_some(),
             threads: &self.threads,
             out_of_memory,
             no_oom_kill: procfs::no_oom_kill_since(self.oom_kills),
-            asked_to_stop,
+            asked_to_stop: was_stop_requested,
             file_limit: file_size::limit(),
             thread_limit: self.threads_refused(),
             address_limit: self.address_limit,
@@ -265,47 +277,48 @@ impl WatchedWorker {
         }
     }
 
-    /// The thread limit, if the system refused a thread since the start.
+    /// Returns the thread limit, if the system has refused a thread since the worker's start.
     fn threads_refused(&self) -> Option<u64> {
-        let before = self.refused?;
+        let before = self.refused_threads_at_start?;
         let now = cgroup::thread_limit()?;
         (now.refused > before).then_some(now.limit)
     }
 
-    fn add_vitals(&self, report: &mut Report) {
+    fn add_resource_use(&self, report: &mut Report) {
         report.uptime_ms = time::millis(self.started.elapsed());
         report.memory = self.memory;
         report.open_files = self.open_files;
         report.threads.clone_from(&self.threads);
     }
 
-    pub(super) fn lived(&self) -> Duration {
+    pub(super) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Writes and syncs the report if `may_write`.
-    pub(super) fn keep(&self, report: Report, may_write: bool) -> LastExit {
+    /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
+    pub(super) fn store_report(&self, report: Report, may_write: bool) -> LastExit {
         let crashes = Crashes::of(&self.data);
-        let id = match may_write.then(|| {
-            crashes
+        let mut stored_id = None;
+        if may_write {
+            let stored = crashes
                 .keep(&report)
-                .and_then(|()| crashes.to_deliver(&report.id))
-        }) {
-            Some(Ok(())) => {
-                let id = report.id.as_str();
-                let kind = report.kind.name();
-                let reason = &report.reason;
-                tracing::error!(id, kind, reason, "a crash report is kept");
-                Some(id.to_owned())
+                .and_then(|()| crashes.to_deliver(&report.id));
+            match stored {
+                Ok(()) => {
+                    let id = report.id.as_str();
+                    let kind = report.kind.name();
+                    let reason = &report.reason;
+                    tracing::error!(id, kind, reason, "a crash report is kept");
+                    stored_id = Some(id.to_owned());
+                }
+                Err(error) => {
+                    tracing::error!(%error, reason = report.reason, "a crash report could not be kept; others are given it");
+                }
             }
-            Some(Err(error)) => {
-                tracing::error!(%error, reason = report.reason, "a crash report could not be kept; others are given it");
-                None
-            }
-            None => None,
-        };
+        }
+
         let end = LastEnd {
-            id,
+            id: stored_id,
             kind: report.kind,
             reason: report.reason.clone(),
             exit_status: report.exit_status,
@@ -313,58 +326,79 @@ impl WatchedWorker {
         };
         let fingerprint = report.fingerprint.clone();
         LastExit {
-            new: may_write.then_some(report),
-            told: may_write,
+            unsent_report: may_write.then_some(report),
+            is_reported: may_write,
             end,
             fingerprint,
         }
     }
 
-    /// The report about the worker's end. `None` if there is no entropy for its id.
-    pub(super) fn report(&self, status: ExitStatus, asked_to_stop: bool) -> Option<Report> {
+    /// Builds the report about the worker's exit. Returns `None` if there is no entropy for its id.
+    pub(super) fn exit_report(
+        &self,
+        status: ExitStatus,
+        was_stop_requested: bool,
+    ) -> Option<Report> {
         let crash_context = self
-            .deck
+            .crash_buffer
             .as_ref()
             .map(CrashBuffer::crash_context)
             .unwrap_or_default();
-        let kernel = procfs::oom_kill_log_lines(self.pid);
+
+        let kernel_lines = procfs::oom_kill_log_lines(self.pid);
         let group = Group::own();
-        // There is no earlier count for a group that the process has only just entered.
+        // There is no baseline for a cgroup that the process has only just entered.
         let before = self
-            .group
+            .cgroup
             .as_ref()
             .filter(|(known, _)| Some(known) == group.as_ref())
             .map_or(0, |(_, before)| *before);
-        let killed_more = group.as_ref().is_some_and(|group| group.killed() > before);
+        let has_new_oom_kills = group.as_ref().is_some_and(|group| group.killed() > before);
         let limit = group.as_ref().and_then(Group::limit);
-        let out_of_memory = (killed_more || !kernel.is_empty()).then_some(limit);
-        let findings = self.findings(Some(status), out_of_memory, asked_to_stop, &crash_context);
+        let out_of_memory = (has_new_oom_kills || !kernel_lines.is_empty()).then_some(limit);
+
+        let findings = self.findings(
+            Some(status),
+            out_of_memory,
+            was_stop_requested,
+            &crash_context,
+        );
         let (kind, reason) = findings.judge();
-        let who = identity::read(&self.data.join("identity")).ok().flatten();
+
+        let identity = identity::read(&self.data.join("identity")).ok().flatten();
         let node = crash_context
             .who
             .as_ref()
             .map(|who| NodeId(who.node))
-            .or(who.as_ref().map(|who| who.node));
+            .or(identity.as_ref().map(|identity| identity.node));
         let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
-        if let Some(said) = findings.last_words().filter(|_| kind == Kind::Panic) {
-            classify::add_panic(&mut report, said);
+        if kind == Kind::Panic
+            && let Some(panic) = findings.last_words()
+        {
+            classify::add_panic(&mut report, panic);
         }
-        if let (true, Some(who)) = (report.name.is_empty(), who) {
-            report.name = who.name;
+        if report.name.is_empty()
+            && let Some(identity) = identity
+        {
+            report.name = identity.name;
         }
-        self.add_vitals(&mut report);
-        if let Some(hung) = &self.hung {
+        self.add_resource_use(&mut report);
+        if let Some(hang_report) = &self.hang_report {
             // It is the same failure, so keep the id and time of the report about the hang.
-            (report.id, report.at, report.at_ms) = (hung.id.clone(), hung.at.clone(), hung.at_ms);
+            (report.id, report.at, report.at_ms) = (
+                hang_report.id.clone(),
+                hang_report.at.clone(),
+                hang_report.at_ms,
+            );
         }
+
         report.disk = space::measure(&self.data).ok().map(|space| Disk {
             free: space.free,
             total: space.total,
         });
         report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
-        report.kernel = kernel;
-        if let Some(group) = group.as_ref().filter(|_| killed_more) {
+        report.kernel = kernel_lines;
+        if has_new_oom_kills && let Some(group) = &group {
             let path = group.path().display();
             let now = group.killed();
             report.kernel.push(format!(

@@ -1,9 +1,9 @@
-//! Writes messages of RFC 5424, and sends them with their length in front or a line feed behind
-//! (RFC 5425, RFC 6587).
+//! Formats messages by RFC 5424, and frames each with a length prefix or a trailing line feed (RFC
+//! 5425, RFC 6587).
 //!
 //! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load
-//! balancer for one that is down. So messages count as delivered only if their connection stays
-//! open for long, and ends promptly once we close our half.
+//! balancer accepts them for one that is down. So messages count as delivered only if their
+//! connection stays open for a long time, and the server closes it promptly once we close our half.
 
 use std::io;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use ringfort_runtime::settings::SyslogServer;
 use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Load balancers try their server for some seconds, and then close. No usual timeout lies within
-/// `CLOSE_TIMEOUT` of this.
+/// How long a connection must stay open. Load balancers try to reach their server for some seconds,
+/// and then close the connection. No usual timeout of theirs lies within `CLOSE_TIMEOUT` of this
+/// value.
 const HELD_OPEN: Duration = Duration::from_millis(12_500);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer we wait for a close, to learn the server's pace.
-const LATE_CLOSE: Duration = Duration::from_secs(5);
+/// How much longer than the close timeout we wait, to measure how slowly the server closes.
+const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
 const HELD_OPEN_MAX: Duration = Duration::from_secs(60);
 /// A connection takes no more messages this long before its end, so that a slow server catches up.
-const CATCH_UP: Duration = Duration::from_millis(2500);
-const MARK_EVERY: Duration = Duration::from_secs(3);
+const CATCH_UP_TIME: Duration = Duration::from_millis(2500);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Facilities and severities, which add up to a priority.
 pub(super) const DAEMON: u8 = 3 * 8;
@@ -39,7 +40,7 @@ pub(super) const WARNING: u8 = 4;
 pub(super) const NOTICE: u8 = 5;
 const DEBUG: u8 = 7;
 
-/// JSON has no line breaks, so no user's text can pass for another message.
+/// Formats one message. Its JSON has no line breaks, so a user's text cannot forge another message.
 pub(super) fn message(
     priority: u8,
     at_ms: u64,
@@ -55,69 +56,70 @@ pub(super) fn message(
     )
 }
 
-/// What earlier connections have shown about a server.
-pub(super) struct Pace {
+/// The timing of connections, as adapted to how the server behaved in earlier ones.
+pub(super) struct ServerTiming {
     held_open: Duration,
     close_timeout: Duration,
-    /// The server may close idle connections.
-    needs_marks: bool,
+    /// Whether to send keepalive messages, because the server may close idle connections.
+    needs_keepalives: bool,
 }
 
-impl Pace {
-    pub(super) const USUAL: Self = Self {
+impl ServerTiming {
+    pub(super) const DEFAULT: Self = Self {
         held_open: HELD_OPEN,
         close_timeout: CLOSE_TIMEOUT,
-        needs_marks: false,
+        needs_keepalives: false,
     };
-    pub(super) const WITH_MARKS: Self = Self {
-        needs_marks: true,
-        ..Self::USUAL
+    pub(super) const WITH_KEEPALIVES: Self = Self {
+        needs_keepalives: true,
+        ..Self::DEFAULT
     };
 }
 
-/// After an error the server may have any part of the messages.
+/// A connection for one batch. After an error, the server may have received any part of the
+/// messages.
 pub(super) struct Connection<'c> {
     stream: Box<dyn Stream>,
     has_line_ends: bool,
     machine: &'c str,
-    pace: &'c mut Pace,
-    opened: Instant,
-    written: Instant,
+    timing: &'c mut ServerTiming,
+    opened_at: Instant,
+    written_at: Instant,
 }
 
 impl<'c> Connection<'c> {
     pub(super) async fn open(
         server: &SyslogServer,
         machine: &'c str,
-        pace: &'c mut Pace,
+        timing: &'c mut ServerTiming,
     ) -> Result<Self, String> {
         let stream = connect(server).await?;
-        let opened = Instant::now();
+        let opened_at = Instant::now();
         Ok(Self {
             stream,
             has_line_ends: server.has_line_ends,
             machine,
-            pace,
-            opened,
-            written: opened,
+            timing,
+            opened_at,
+            written_at: opened_at,
         })
     }
 
-    pub(super) fn takes_more(&self) -> bool {
-        self.opened.elapsed() + CATCH_UP < self.pace.held_open
+    pub(super) fn accepts_messages(&self) -> bool {
+        self.opened_at.elapsed() + CATCH_UP_TIME < self.timing.held_open
     }
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
-        let frame = |it: &String| {
+        let frame = |text: &String| {
             if self.has_line_ends {
-                format!("{it}\n")
+                format!("{text}\n")
             } else {
-                format!("{} {it}", it.len())
+                format!("{} {text}", text.len())
             }
         };
         let frames: String = messages.iter().map(frame).collect();
         if !frames.is_empty() {
-            self.written = Instant::now();
+            self.written_at = Instant::now();
         }
 
         let write = async {
@@ -126,14 +128,15 @@ impl<'c> Connection<'c> {
         };
         timeout(WRITE_TIMEOUT, write)
             .await
-            .map_err(|_late| does_not_read())?
+            .map_err(|_elapsed| not_reading_error())?
     }
 
-    /// Fails if the server closes or sends anything within this time.
-    pub(super) async fn hold(&mut self, time: Duration) -> io::Result<()> {
-        let end = Instant::now() + time;
+    /// Keeps the connection open for `duration`. Fails if the server closes it or sends anything
+    /// meanwhile.
+    pub(super) async fn hold(&mut self, duration: Duration) -> io::Result<()> {
+        let end = Instant::now() + duration;
         while Instant::now() < end {
-            if self.pace.needs_marks && self.written.elapsed() >= MARK_EVERY {
+            if self.timing.needs_keepalives && self.written_at.elapsed() >= KEEPALIVE_INTERVAL {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
                 self.write(&[message(
                     DAEMON + DEBUG,
@@ -145,47 +148,57 @@ impl<'c> Connection<'c> {
                 .await?;
             }
 
-            if timeout_at(end.min(Instant::now() + MARK_EVERY), self.stream.read_u8())
-                .await
-                .is_ok()
+            if timeout_at(
+                end.min(Instant::now() + KEEPALIVE_INTERVAL),
+                self.stream.read_u8(),
+            )
+            .await
+            .is_ok()
             {
-                self.pace.needs_marks |= self.written.elapsed() > MARK_EVERY;
-                return Err(refuses());
+                self.timing.needs_keepalives |= self.written_at.elapsed() > KEEPALIVE_INTERVAL;
+                return Err(refused_error());
             }
         }
         Ok(())
     }
 
-    /// Succeeds if the server has read all messages.
+    /// Keeps the connection open for the rest of its time, and closes it. Succeeds if the server
+    /// has read all messages.
     pub(super) async fn confirm(mut self) -> io::Result<()> {
-        self.hold(self.pace.held_open.saturating_sub(self.opened.elapsed()))
-            .await?;
+        self.hold(
+            self.timing
+                .held_open
+                .saturating_sub(self.opened_at.elapsed()),
+        )
+        .await?;
         self.close().await
     }
 
+    /// Closes our half of the connection. Succeeds if the server closes its half in time.
     pub(super) async fn close(mut self) -> io::Result<()> {
-        let began = Instant::now();
+        let close_started_at = Instant::now();
         let close = async {
             self.stream.shutdown().await?;
             self.stream.read_u8().await
         };
-        match timeout(self.pace.close_timeout + LATE_CLOSE, close)
+        match timeout(self.timing.close_timeout + LATE_CLOSE_WAIT, close)
             .await
-            .map_err(|_late| does_not_read())?
+            .map_err(|_elapsed| not_reading_error())?
         {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => return Err(error),
-            Ok(_no_syslog_server_responds) => return Err(refuses()),
+            Ok(_unexpected_byte) => return Err(refused_error()),
         }
-        if began.elapsed() <= self.pace.close_timeout {
+
+        if close_started_at.elapsed() <= self.timing.close_timeout {
             return Ok(());
         }
 
-        // The server is slow, or a balancer has timed out. The next connection outlasts this one,
-        // which shows which it is.
-        if self.opened.elapsed() < HELD_OPEN_MAX {
-            self.pace.held_open = self.opened.elapsed() + CATCH_UP;
-            self.pace.close_timeout = began.elapsed() + CLOSE_TIMEOUT;
+        // Either the server is slow, or a load balancer has timed out. The next connection stays
+        // open for longer than this one, which distinguishes the two cases.
+        if self.opened_at.elapsed() < HELD_OPEN_MAX {
+            self.timing.held_open = self.opened_at.elapsed() + CATCH_UP_TIME;
+            self.timing.close_timeout = close_started_at.elapsed() + CLOSE_TIMEOUT;
         }
         Err(io::Error::other(
             "it closes late: the server is slow, which delivery adapts to, or is down behind a load balancer",
@@ -193,18 +206,19 @@ impl<'c> Connection<'c> {
     }
 }
 
-fn refuses() -> io::Error {
+fn refused_error() -> io::Error {
     io::Error::other(
         "it does not take the messages; check tls:// or tcp://, the port, its allowed senders, its idle timeout, \
          and any server behind it",
     )
 }
 
-fn does_not_read() -> io::Error {
+fn not_reading_error() -> io::Error {
     io::Error::other("it takes the connection, but does not read to the end")
 }
 
-/// An admin chooses this server, as the mail relay, so neither `may_call` nor the proxy applies.
+/// Connects to the server. Neither `may_call` nor the proxy applies, because an admin chooses this
+/// server, as with the mail relay.
 async fn connect(
     SyslogServer {
         url, authorities, ..
@@ -220,20 +234,22 @@ async fn connect(
                 .map_err(|error| error.to_string())?,
         ));
     }
-    let given = authorities.clone();
+
+    let authorities = authorities.clone();
     let loaded = worker::block("reading certificate authorities", move || {
-        Ok(roots::load(given.as_deref()).map(roots::store))
+        Ok(roots::load(authorities.as_deref()).map(roots::store))
     });
     endpoint
         .connect(loaded.await.map_err(|error| error.to_string())??)
         .await
-        .map_err(advised)
+        .map_err(describe_connect_error)
 }
 
-fn advised(error: ConnectError) -> String {
+/// Describes a failed connection, with advice if the cause is a common one.
+fn describe_connect_error(error: ConnectError) -> String {
     match error {
         ConnectError::UnknownIssuer { .. } => format!("{error}; give its authority in `syslog_ca`"),
-        // A port without TLS takes the handshake for a message, and stays silent.
+        // A port without TLS reads the handshake as a message, and never responds.
         ConnectError::Timeout { .. } => {
             format!("{error}; if the server runs, check tls:// or tcp://, and the port")
         }
@@ -249,23 +265,23 @@ mod tests {
     use super::*;
 
     async fn send(stream: tokio::io::DuplexStream, has_line_ends: bool) -> io::Result<()> {
-        let mut pace = Pace::USUAL;
-        send_at(&mut pace, stream, has_line_ends).await
+        let mut timing = ServerTiming::DEFAULT;
+        send_at(&mut timing, stream, has_line_ends).await
     }
 
     async fn send_at(
-        pace: &mut Pace,
+        timing: &mut ServerTiming,
         stream: tokio::io::DuplexStream,
         has_line_ends: bool,
     ) -> io::Result<()> {
-        let opened = Instant::now();
+        let opened_at = Instant::now();
         let mut connection = Connection {
             stream: Box::new(stream),
             has_line_ends,
             machine: "n1",
-            pace,
-            opened,
-            written: opened,
+            timing,
+            opened_at,
+            written_at: opened_at,
         };
         connection
             .write(&[message(LOG_AUDIT + NOTICE, 1500, "n1", "audit", &"ä\n")])
@@ -317,7 +333,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_balancer_that_gives_up_confirms_nothing() {
         for seconds in [1, 3, 10, 12, 15, 18, 20, 60] {
-            let mut pace = Pace::USUAL;
+            let mut timing = ServerTiming::DEFAULT;
             for _ in 0..3 {
                 let (ours, theirs) = tokio::io::duplex(4096);
                 let give_up = async move {
@@ -325,7 +341,7 @@ mod tests {
                     drop(theirs);
                 };
                 assert!(
-                    tokio::join!(send_at(&mut pace, ours, false), give_up)
+                    tokio::join!(send_at(&mut timing, ours, false), give_up)
                         .0
                         .is_err(),
                     "{seconds}"
@@ -339,7 +355,7 @@ mod tests {
     {
         for seconds in [[5, 0], [10, 0], [60, 3], [60, 6]] {
             let [idle_timeout, close_delay] = seconds.map(Duration::from_secs);
-            let mut pace = Pace::USUAL;
+            let mut timing = ServerTiming::DEFAULT;
 
             for confirms in [false, true, true] {
                 let (ours, mut theirs) = tokio::io::duplex(64);
@@ -348,7 +364,7 @@ mod tests {
                     tokio::time::sleep(close_delay).await;
                 };
                 assert_eq!(
-                    tokio::join!(send_at(&mut pace, ours, false), serve)
+                    tokio::join!(send_at(&mut timing, ours, false), serve)
                         .0
                         .is_ok(),
                     confirms,

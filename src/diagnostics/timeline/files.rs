@@ -26,6 +26,7 @@ use ringfort_runtime::control::Control;
 const ENTRIES_MAX: u32 = 5;
 const WINDOW: Duration = Duration::from_secs(10 * 60);
 
+/// Records changes of files in the timeline, at a limited rate for each bucket.
 pub struct FileChanges {
     control: Arc<Control>,
     files: Arc<Files>,
@@ -44,7 +45,8 @@ impl FileChanges {
         }
     }
 
-    /// The version that is about to be replaced, if that belongs in the timeline.
+    /// Returns the version that is about to be replaced, if its replacement belongs in the
+    /// timeline.
     pub async fn version_before(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
         let state = self.control.state();
         let is_read_by_fleet = state.sections.fleets.values().any(|fleet| {
@@ -77,9 +79,12 @@ impl FileChanges {
         old: Option<Version>,
         new: Option<&Version>,
     ) {
-        let Some(old) = old.filter(|old| new.is_none_or(|new| new.sha256 != old.sha256)) else {
+        let Some(old) = old else {
             return;
         };
+        if new.is_some_and(|new| new.sha256 == old.sha256) {
+            return;
+        }
 
         // A retry with its idempotency key succeeds without a change.
         if self
@@ -92,30 +97,31 @@ impl FileChanges {
         }
 
         let bucket = file.bucket_name();
-        if !self.has_room(bucket) {
+        if !self.admit_entry(bucket) {
             return;
         }
 
-        let what = format!("a file of {} in bucket `{bucket}`", units::size(old.size));
+        let subject = format!("a file of {} in bucket `{bucket}`", units::size(old.size));
         let (action, text) = match new {
             Some(new) => (
                 AuditAction::WriteData,
-                format!("replaces {what} with one of {}", units::size(new.size)),
+                format!("replaces {subject} with one of {}", units::size(new.size)),
             ),
-            None => (AuditAction::DeleteData, format!("deletes {what}")),
+            None => (AuditAction::DeleteData, format!("deletes {subject}")),
         };
         self.timeline.record_events(vec![Event {
             facts: action.on(ResourceKind::Bucket, bucket).into(),
             by: Some(caller.name.to_string()),
-            // The timeline merges entries of one epoch.
+            // The timeline merges entries with the same epoch, so each change gets its own.
             epoch: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);
     }
 
-    fn has_room(&self, bucket: &str) -> bool {
+    /// Counts one change of `bucket`, and returns whether it is within the limit of its window.
+    fn admit_entry(&self, bucket: &str) -> bool {
         let mut windows = self.windows.lock();
-        windows.retain(|_, (began, _)| began.elapsed() < WINDOW);
+        windows.retain(|_, (started_at, _)| started_at.elapsed() < WINDOW);
         let (_, entries) = windows
             .entry(bucket.to_owned())
             .or_insert((time::mono(), 0));

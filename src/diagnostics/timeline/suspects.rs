@@ -13,16 +13,17 @@ use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
-pub const DEFINITION_ACTS_MS: u64 = 3_600_000;
+pub const DEFINITION_EFFECT_DELAY_MS: u64 = 3_600_000;
 /// How long changed content may take to cause a problem. This is short, because content takes
 /// effect at once.
-const CONTENT_ACTS_MS: u64 = 20_000;
+const CONTENT_EFFECT_DELAY_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in a step's counts.
-const SPREADS_MS: u64 = 5_000;
+const PROPAGATION_MS: u64 = 5_000;
 /// An unrelated change is listed if it precedes the problem by at most this time.
-const SHORTLY_MS: u64 = 30_000;
+const SHORTLY_BEFORE_MS: u64 = 30_000;
 const SHOWN_MAX: usize = 3;
 
+/// The descriptions of the changes that may have caused a problem.
 #[derive(Debug, Default)]
 pub struct Suspects {
     /// Changes to a resource that the problem is about, newest first.
@@ -40,7 +41,7 @@ pub enum Onset {
     Exact,
     /// A rate was as usual until about then.
     Approximate,
-    /// Nothing: an alarm may be raised long after its cause.
+    /// Only the time of the alarm is known, and an alarm may be raised long after its cause.
     Noticed,
 }
 
@@ -67,72 +68,75 @@ impl Change {
 }
 
 impl Suspects {
-    /// Selects the suspects from `all`, which is sorted newest first. The problem began within
+    /// Selects the suspects from `history`, which is sorted newest first. The problem began within
     /// `began_ms`.
     pub fn of(
-        all: &[Change],
+        history: &[Change],
         problem: &[Resource],
         code: Option<Code>,
         (began_ms, onset): (&RangeInclusive<u64>, Onset),
     ) -> Self {
-        let mut found = Self::default();
+        let mut suspects = Self::default();
         for Change {
             at,
             text,
             facts,
             effects,
-        } in all.iter().filter(|change| change.effects.alters())
+        } in history.iter().filter(|change| change.effects.alters())
         {
             let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end())
             else {
                 continue;
             };
-            let earlier_ms = began_ms.start().saturating_sub(at_ms);
-            let acts_ms = match onset {
+            let lead_time_ms = began_ms.start().saturating_sub(at_ms);
+            let effect_delay_ms = match onset {
                 // Values stay readable until their new TTL ends.
-                _ if facts.action == Some(AuditAction::ChangeTtl) => DEFINITION_ACTS_MS,
-                // So do those that a task has renewed.
-                _ if is_lasting_pause_of_task(all, at, facts) => DEFINITION_ACTS_MS,
-                Onset::Noticed if effects.impact == Impact::Delayed => DEFINITION_ACTS_MS,
-                Onset::Noticed | Onset::Approximate => CONTENT_ACTS_MS,
-                Onset::Exact => SPREADS_MS,
+                _ if facts.action == Some(AuditAction::ChangeTtl) => DEFINITION_EFFECT_DELAY_MS,
+                // Values that a task has renewed also stay readable for a while after it is paused.
+                _ if is_lasting_pause_of_task(history, at, facts) => DEFINITION_EFFECT_DELAY_MS,
+                Onset::Noticed if effects.impact == Impact::Delayed => DEFINITION_EFFECT_DELAY_MS,
+                Onset::Noticed | Onset::Approximate => CONTENT_EFFECT_DELAY_MS,
+                Onset::Exact => PROPAGATION_MS,
             };
 
-            if earlier_ms <= acts_ms
+            if lead_time_ms <= effect_delay_ms
                 && let Some(resource) = changes::shared_resource(facts, problem, code)
             {
-                let when = if earlier_ms > 0 {
+                let when = if lead_time_ms > 0 {
                     "after"
                 } else {
                     "at about the time of"
                 };
-                let what = if resource == Resource::CALL_SETTINGS {
+                let subject = if resource == Resource::CALL_SETTINGS {
                     resource.to_string()
                 } else {
                     format!("the same {}", resource.kind.name())
                 };
-                if found.linked.len() < SHOWN_MAX {
-                    found.linked.push(format!(
-                        "It began {when} a change of {what}, at {at}: {text}"
+                if suspects.linked.len() < SHOWN_MAX {
+                    suspects.linked.push(format!(
+                        "It began {when} a change of {subject}, at {at}: {text}"
                     ));
-                    found.changed.insert(resource);
+                    suspects.changed.insert(resource);
                 }
-            } else if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end())
+            } else if lead_time_ms <= SHORTLY_BEFORE_MS
+                && at_ms < began_ms.start().midpoint(*began_ms.end())
             {
-                found.shortly_before.push(format!("{at}: {text}"));
+                suspects.shortly_before.push(format!("{at}: {text}"));
             }
         }
 
-        found.shortly_before.truncate(if found.linked.is_empty() {
-            SHOWN_MAX
+        // Unrelated changes are shown only if no change is linked to the problem.
+        if suspects.linked.is_empty() {
+            suspects.shortly_before.truncate(SHOWN_MAX);
         } else {
-            0
-        });
-        found
+            suspects.shortly_before.clear();
+        }
+        suspects
     }
 }
 
-fn is_lasting_pause_of_task(all: &[Change], at: &str, facts: &EventFacts) -> bool {
+/// Whether the change at `at` pauses only tasks, and no later change resumes them.
+fn is_lasting_pause_of_task(history: &[Change], at: &str, facts: &EventFacts) -> bool {
     let resumes = |later: &Change| {
         later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources
     };
@@ -140,8 +144,8 @@ fn is_lasting_pause_of_task(all: &[Change], at: &str, facts: &EventFacts) -> boo
         && facts
             .resources
             .iter()
-            .all(|it| it.kind == ResourceKind::Task)
-        && !all
+            .all(|resource| resource.kind == ResourceKind::Task)
+        && !history
             .iter()
             .take_while(|later| later.at.as_str() > at)
             .any(resumes)

@@ -1,4 +1,4 @@
-//! The usual causes of each kind of lasting change, as things to check.
+//! Advises an operator what to check for each kind of lasting change, based on its usual causes.
 
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
@@ -8,12 +8,13 @@ use ringfort_observe::outcomes::{
     Series, WAITING,
 };
 
-pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
+/// Returns what to check first for a trend, or an empty text if there is no advice.
+pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
-    let has_reported_failures = |it: &SeriesView| {
-        it.series.object == series.object
-            && it.series.result == "failed"
-            && (it.series == *series || it.last_minute > 0.0)
+    let has_reported_failures = |view: &SeriesView| {
+        view.series.object == series.object
+            && view.series.result == "failed"
+            && (view.series == *series || view.last_minute > 0.0)
     };
 
     match series.result.as_str() {
@@ -46,7 +47,7 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         }
         "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
         "failed" | WAITING if series.kind == "sink" => "Check the sink's receiver.",
-        "failed" | "repeated" if all.iter().any(has_reported_failures) => {
+        "failed" | "repeated" if all_series.iter().any(has_reported_failures) => {
             "The workers take these jobs, and report the failures themselves. Their errors are stored with the jobs: \
              read them on the queue's page at the site."
         }
@@ -69,17 +70,18 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         "no_such_key" | EMPTY => {
             "Compare what the clients ask for with the keys and fields that are stored, and with their TTL."
         }
-        WAITING if has_empty_polls(trend, all) => {
+        WAITING if has_empty_polls(trend, all_series) => {
             "Workers ask and get nothing while jobs wait. Compare the groups of the jobs with those that the workers \
              ask for, and look for a job that holds up its group."
         }
         WAITING => "Check whether the workers run, and keep up.",
-        _ if matches!(trend.change, "fell" | "stopped") => for_fall(trend, all),
+        _ if matches!(trend.change, "fell" | "stopped") => for_fall(trend, all_series),
         _ => "",
     }
 }
 
-/// What a problem code means, where its name does not say that. Empty for other results.
+/// Explains a problem code whose name is not self-explanatory. Returns an empty text for other
+/// results.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => {
@@ -95,19 +97,21 @@ pub(super) fn explain_result(series: &Series) -> &'static str {
     }
 }
 
-fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
+/// Returns the advice for a series that has fallen or stopped.
+fn for_fall(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
     let active = || {
-        all.iter()
-            .filter(|it| it.last_minute > 0.0)
-            .map(|it| &it.series)
+        all_series
+            .iter()
+            .filter(|view| view.last_minute > 0.0)
+            .map(|view| &view.series)
     };
     let has_other_worker = series.activity == JOB_TAKES
-        && active().any(|it| {
-            it.activity == JOB_TAKES
-                && it.object == series.object
-                && it.result == OK
-                && it != series
+        && active().any(|other| {
+            other.activity == JOB_TAKES
+                && other.object == series.object
+                && other.result == OK
+                && other != series
         });
 
     match series.kind.as_str() {
@@ -121,13 +125,13 @@ fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
         "queue" if has_other_worker => {
             "Workers with another token take jobs of this queue too. Check whether they are meant to."
         }
-        "queue" if series.activity != JOB_PUTS && has_empty_polls(trend, all) => {
+        "queue" if series.activity != JOB_PUTS && has_empty_polls(trend, all_series) => {
             "The workers still ask, and get no job. Check whether jobs are still put, and into the groups that the \
              workers ask for."
         }
         _ if trend.change == "stopped"
             && !series.token.is_empty()
-            && active().any(|it| it.token == series.token) =>
+            && active().any(|other| other.token == series.token) =>
         {
             "Clients with that token still send other requests. Check what has changed in them."
         }
@@ -135,14 +139,16 @@ fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
     }
 }
 
-fn has_empty_polls(trend: &Trend, all: &[SeriesView]) -> bool {
-    all.iter().any(|it| {
-        it.series.object == trend.series.object
-            && it.series.result == NOTHING_NEW
-            && it.last_minute > 0.0
+/// Whether clients have polled the trend's object in the last minute and got nothing.
+fn has_empty_polls(trend: &Trend, all_series: &[SeriesView]) -> bool {
+    all_series.iter().any(|view| {
+        view.series.object == trend.series.object
+            && view.series.result == NOTHING_NEW
+            && view.last_minute > 0.0
     })
 }
 
+/// Returns the advice for a change in the app's calls to one of its servers.
 fn for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::advice;
 use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
-use crate::timeline::suspects::{Change, DEFINITION_ACTS_MS, Onset, Suspects};
+use crate::timeline::suspects::{Change, DEFINITION_EFFECT_DELAY_MS, Onset, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::Cause;
 use ringfort_observe::outcomes::dependencies::{Dependencies, Obstacle};
@@ -25,10 +25,11 @@ use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// The most lasting changes that are reported. [`OutcomesView::series`] still lists every series.
 const FINDINGS_MAX: usize = 20;
-/// The most effects of one change, and the most trends beside it.
+/// The limit on the effects that are listed for a change, and on the trends beside it.
 const BESIDE_MAX: usize = 8;
 const MEANWHILE_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
+/// An error of the app's process counts as evidence only from this many occurrences on.
 const PROCESS_ERRORS_MIN: u64 = 3;
 /// Writes stand out only if their caller made none for this long before them.
 const QUIET_S: u64 = 60;
@@ -37,14 +38,17 @@ const QUIET_S: u64 = 60;
 const WIDESPREAD_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
-pub(super) struct Site<'s> {
+/// The observations of the whole site, from which the evidence is drawn.
+pub(super) struct SiteEvidence<'s> {
     pub(super) view: &'s OutcomesView,
     pub(super) traffic: &'s Traffic,
     pub(super) dependencies: &'s Dependencies,
     pub(super) now_ms: u64,
 }
 
-impl Site<'_> {
+impl SiteEvidence<'_> {
+    /// Turns causes into lasting changes with their evidence, the worst impact first. `entries` is
+    /// the timeline, oldest first.
     pub(super) fn explain(
         &self,
         mut causes: Vec<Cause>,
@@ -58,6 +62,7 @@ impl Site<'_> {
             }
             is_real(&cause.lead) || !cause.effects.is_empty()
         });
+
         let changes = Vec::from_iter(
             entries
                 .into_iter()
@@ -91,30 +96,36 @@ impl Site<'_> {
                 None => merged.push((cause, suspects)),
             }
         }
-        let mut found = Vec::from_iter(
+
+        let mut findings = Vec::from_iter(
             merged
                 .into_iter()
                 .map(|(cause, suspects)| self.describe(&cause, suspects)),
         );
-        sort::by_key(&mut found, |it| {
-            (std::cmp::Reverse(it.impact), it.series.is_client_error())
+        sort::by_key(&mut findings, |change| {
+            (
+                std::cmp::Reverse(change.impact),
+                change.series.is_client_error(),
+            )
         });
 
         // A timeline entry that explains one change is not listed again as a coincidence beside the
         // other changes.
-        let linked = Vec::from_iter(found.iter().flat_map(|it| it.linked.clone()));
-        for change in &mut found {
+        let linked = Vec::from_iter(findings.iter().flat_map(|change| change.linked.clone()));
+        for change in &mut findings {
             change
                 .shortly_before
-                .retain(|near| !linked.iter().any(|line| line.ends_with(near)));
+                .retain(|nearby| !linked.iter().any(|line| line.ends_with(nearby)));
         }
-        found
+        findings
     }
 
+    /// Converts an age to wall milliseconds.
     fn time_ms(&self, age_s: u64) -> u64 {
         self.now_ms.saturating_sub(age_s * 1000)
     }
 
+    /// Selects the changes that may explain `cause`.
     fn suspects(&self, cause: &Cause, changes: &[Change]) -> Suspects {
         let lead = &cause.lead;
         if lead.series.is_outage() {
@@ -134,17 +145,24 @@ impl Site<'_> {
 
         // The app's rights come from its manifest, and not from a token.
         let mut resources = cause.suspects(self.dependencies);
-        resources.extend((code.is_some() && lead.series.is_nested()).then_some(Resource::APP));
-        let code = code.filter(|_| !lead.series.is_nested());
+        if code.is_some() && lead.series.is_nested() {
+            resources.extend([Resource::APP]);
+        }
+        let code = if lead.series.is_nested() { None } else { code };
 
-        // The content of a document makes Ringfort refuse no request. Its last write is only the
-        // last one that worked.
+        // A document's content never makes Ringfort refuse a request. The last write before the
+        // refusals is merely the last one that succeeded.
         let is_refused_by_document =
             lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
-        let is_harmless = |it: &&Change| {
-            is_refused_by_document && it.facts.action == Some(AuditAction::WriteData)
+        let is_harmless = |change: &&Change| {
+            is_refused_by_document && change.facts.action == Some(AuditAction::WriteData)
         };
-        let changes = Vec::from_iter(changes.iter().filter(|it| !is_harmless(it)).cloned());
+        let changes = Vec::from_iter(
+            changes
+                .iter()
+                .filter(|change| !is_harmless(change))
+                .cloned(),
+        );
 
         let mut suspects = Suspects::of(&changes, &resources, code, (&began_ms, onset));
         if suspects.linked.is_empty() && code.is_none() {
@@ -172,8 +190,9 @@ impl Site<'_> {
         suspects
     }
 
-    /// Keys that a task renews go missing one TTL after it has changed, so look further back than
-    /// for other changes. The change is evidence only if the writes to the bucket ended with it.
+    /// Adds a change of a task as a suspect for missing keys. Keys that a task renews go missing
+    /// one TTL after the task has changed, so this searches further back than for other changes.
+    /// The change is evidence only if the writes to the bucket ended with it.
     fn add_changed_task(
         &self,
         misses: &Trend,
@@ -200,9 +219,9 @@ impl Site<'_> {
                 continue;
             };
 
-            let is_in_reach =
-                (misses.age_s..=misses.age_s + DEFINITION_ACTS_MS / 1000).contains(&age_s);
-            if is_in_reach && has_ended_at(&writes, age_s, misses.age_s) {
+            let is_within_window =
+                (misses.age_s..=misses.age_s + DEFINITION_EFFECT_DELAY_MS / 1000).contains(&age_s);
+            if is_within_window && has_ended_at(&writes, age_s, misses.age_s) {
                 suspects.linked.push(format!(
                     "The writes to this bucket stopped with a change of {task}, at {at}: {text}"
                 ));
@@ -213,15 +232,15 @@ impl Site<'_> {
         }
     }
 
-    /// The timeline does not record the writes of programs, so search their series for some that
-    /// came only at the onset.
+    /// Adds writes that occurred only at the onset as suspects. They are found in the series,
+    /// because the timeline does not record the writes of programs.
     fn add_isolated_writes(&self, cause: &Cause, resources: &[Resource], suspects: &mut Suspects) {
         let ages_s = onset_ages_s(&cause.lead);
-        let is_candidate = |it: &&Series| {
-            [WRITES, DELETES, "uploads"].contains(&it.activity.as_str())
-                && it.result == OK
-                && CallerName(&it.token).resource().kind == ResourceKind::Token
-                && cause.symptoms().all(|trend| trend.series != **it)
+        let is_candidate = |series: &&Series| {
+            [WRITES, DELETES, "uploads"].contains(&series.activity.as_str())
+                && series.result == OK
+                && CallerName(&series.token).resource().kind == ResourceKind::Token
+                && cause.symptoms().all(|trend| trend.series != **series)
         };
 
         for series in self.traffic.series().filter(is_candidate) {
@@ -231,9 +250,8 @@ impl Site<'_> {
             let mut periods = self.traffic.periods(&|it| it == series);
             periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + QUIET_S);
 
-            if let Some(first) = periods
-                .last()
-                .filter(|_| periods.iter().all(|it| ages_s.contains(&it.age_s)))
+            if let Some(first) = periods.last()
+                && periods.iter().all(|period| ages_s.contains(&period.age_s))
             {
                 let writes = series.lowercase_subject();
                 let count: f64 = periods.iter().map(|it| it.calls).sum();
@@ -293,12 +311,12 @@ impl Site<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Every fault of the app affects the app, so one death of its process is no evidence
-            // for it.
-            let is_stray =
+            // Every fault within the app lists the app as affected, so a single death of its
+            // process is no evidence for that fault.
+            let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
             cause.is_fault()
-                && !is_stray
+                && !is_isolated_crash
                 && error.age_s <= lead.age_s
                 && error
                     .resources
@@ -310,10 +328,12 @@ impl Site<'_> {
             .map(|error| error.reason.clone())
             .collect();
 
-        let to_do = match changed.is_empty() || is_server_change {
-            true => advice::for_trend(lead, &self.view.series),
-            false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
-            false => "Check whether that change was meant to have this effect.",
+        let to_do = if changed.is_empty() || is_server_change {
+            advice::for_trend(lead, &self.view.series)
+        } else if cause.is_fault() {
+            "Check that change, and undo it if it was a mistake."
+        } else {
+            "Check whether that change was meant to have this effect."
         };
         let follows = if changed.is_empty() {
             changed
@@ -331,7 +351,7 @@ impl Site<'_> {
             resources: lead.resources.clone(),
             since: time::rfc3339(self.time_ms(lead.age_s) / 1000 * 1000),
             beside: texts(&cause.beside),
-            meanwhile: self.meanwhile(cause),
+            meanwhile: self.describe_other_series(cause),
             to_do: to_do.to_owned(),
             linked,
             shortly_before,
@@ -359,14 +379,19 @@ impl Site<'_> {
         }
     }
 
-    /// An obstacle explains work that has fallen off or piles up, but not work that runs and fails.
+    /// Returns the obstacle that explains why work has fallen off or piles up. An obstacle does not
+    /// explain work that runs and fails.
     fn obstacle(&self, cause: &Cause) -> Option<Obstacle> {
         let Trend { series, change, .. } = &cause.lead;
         let is_stalled = ["fell", "stopped"].contains(change)
             && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
         let piles_up = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
 
-        let component = series.component().filter(|_| is_stalled || piles_up)?;
+        if !is_stalled && !piles_up {
+            return None;
+        }
+
+        let component = series.component()?;
         let known = self
             .dependencies
             .obstacles
@@ -376,22 +401,26 @@ impl Site<'_> {
         known.or_else(|| self.hung_workers(component))
     }
 
-    /// Workers whose reports end no try, and who take no other job, can only be extending their
-    /// leases.
+    /// Detects workers that hang in a job. If their reports finish no try and they take no other
+    /// job, they can only be extending their leases.
     fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
         let has_recent = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
                 .total(
-                    &|it| it.kind == "queue" && it.object == queue.name && select(it),
+                    &|series| {
+                        series.kind == "queue" && series.object == queue.name && select(series)
+                    },
                     MINUTE_S,
                 )
                 .calls
                 > 0.0
         };
-        let only_extends = has_recent(&|it| it.activity == JOB_REPORTS && it.result == OK)
-            && !has_recent(&|it| {
-                it.activity == JOB_TRIES || (it.activity == JOB_TAKES && it.result == OK)
-            });
+        let only_extends =
+            has_recent(&|series| series.activity == JOB_REPORTS && series.result == OK)
+                && !has_recent(&|series| {
+                    series.activity == JOB_TRIES
+                        || (series.activity == JOB_TAKES && series.result == OK)
+                });
 
         only_extends.then(|| Obstacle {
             resource: queue,
@@ -403,35 +432,42 @@ impl Site<'_> {
         })
     }
 
-    /// The busiest other series of the lead's object. A fault states its own share, so it needs
-    /// none.
-    fn meanwhile(&self, cause: &Cause) -> Vec<String> {
+    /// Describes the busiest other series of the lead's object. A fault gets none, because its text
+    /// already states its share.
+    fn describe_other_series(&self, cause: &Cause) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
             return Vec::new();
         }
 
-        let mut others = Vec::from_iter(self.view.series.iter().filter(|it| it.last_minute > 0.0));
-        others.retain(|it| {
-            it.series.object == *object && cause.symptoms().all(|trend| trend.series != it.series)
+        let mut others = Vec::from_iter(
+            self.view
+                .series
+                .iter()
+                .filter(|view| view.last_minute > 0.0),
+        );
+        others.retain(|view| {
+            view.series.object == *object
+                && cause.symptoms().all(|trend| trend.series != view.series)
         });
         sort::by(&mut others, |one, other| {
             other.last_minute.total_cmp(&one.last_minute)
         });
-        let describe = |it: &&SeriesView| {
-            let period = if it.series.measure == Measure::Count {
+        let describe = |view: &&SeriesView| {
+            let period = if view.series.measure == Measure::Count {
                 ""
             } else {
                 " on average in the last minute"
             };
-            format!("{}: {}{period}", it.text, it.in_words(it.last_minute))
+            format!("{}: {}{period}", view.text, view.in_words(view.last_minute))
         };
         others.iter().take(MEANWHILE_MAX).map(describe).collect()
     }
 }
 
-/// Whether writes can be evidence for a symptom in their bucket. Their keys are unknown. An upload
-/// may have added a file that nobody reads, and the timeline has those that replace a fleet's file.
+/// Whether writes can be evidence for a symptom in their bucket, although their keys are unknown.
+/// Uploads cannot, because one may have added a file that nobody reads, and the timeline already
+/// has those that replace a fleet's file.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_request() && symptom.kind == "bucket" && symptom.is_refusal();
     writes.activity != "uploads" && !is_refused
@@ -442,14 +478,15 @@ fn may_cause(writes: &Series, symptom: &Series) -> bool {
 fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
     let last = periods
         .iter()
-        .find(|it| it.calls > 0.0 && it.age_s >= onset_s);
+        .find(|period| period.calls > 0.0 && period.age_s >= onset_s);
     // Keys that last from the change to the onset were renewed at least that often.
-    last.is_some_and(|it| {
-        it.began_s() >= change_s && it.age_s <= change_s + (change_s - onset_s).max(MINUTE_S)
+    last.is_some_and(|period| {
+        period.began_s() >= change_s
+            && period.age_s <= change_s + (change_s - onset_s).max(MINUTE_S)
     })
 }
 
-/// How long ago a trend may have begun.
+/// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
     // A fault began within its first slot. Slots are longer than a step only after about half an
     // hour.
@@ -489,13 +526,13 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
 /// while its history is missing, which only looks like a rise.
 fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
-    let losses = entries.iter().filter(|it| {
+    let losses = entries.iter().filter(|entry| {
         matches!(
-            it.kind.as_str(),
+            entry.kind.as_str(),
             "member_down" | "member_gone" | "member_leaving" | "member_drained"
         )
     });
-    let mut times = losses.filter_map(|it| time::parse_rfc3339(&it.at));
+    let mut times = losses.filter_map(|entry| time::parse_rfc3339(&entry.at));
     trend.change == "rose"
         && trend.series.result != WAITING
         && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.uncertainty_s + 60) * 1000)

@@ -71,11 +71,13 @@ impl Trends {
         }
     }
 
+    /// Merges the load of all machines. Keys that `reader` may not read appear only as hashes.
     pub async fn load(&self, reader: &Caller) -> LoadView {
         let (machines, unanswered) = self
             .cluster
             .ask_all(Question::Load, DIAGNOSIS_TIMEOUT, async { self.own_load() })
             .await;
+
         let mut view = LoadView {
             slowest: Vec::new(),
             busiest: Vec::new(),
@@ -91,8 +93,9 @@ impl Trends {
         {
             view.slowest.extend(slowest);
             view.pools.extend(pools);
-            keys.into_iter()
-                .for_each(|(key, count)| *sums.entry(key).or_default() += count);
+            for (key, count) in keys {
+                *sums.entry(key).or_default() += count;
+            }
         }
         extremes::keep_slowest(&mut view.slowest);
         sort::by(&mut view.pools, |one, other| {
@@ -107,20 +110,20 @@ impl Trends {
                 .state()
                 .birth
                 .as_ref()
-                .map_or([0; 32], |birth| birth.context_secret),
+                .map_or([0; 32], |origin| origin.context_secret),
         );
-        view.busiest
-            .extend(sums.into_iter().map(|((bucket, key), requests)| {
-                let may_read = reader.may(Need::ReadData)
-                    && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
-                let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
-                KeyView {
-                    key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
-                    bucket,
-                    hash,
-                    requests,
-                }
-            }));
+        let key_views = sums.into_iter().map(|((bucket, key), requests)| {
+            let may_read = reader.may(Need::ReadData)
+                && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
+            let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
+            KeyView {
+                key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
+                bucket,
+                hash,
+                requests,
+            }
+        });
+        view.busiest.extend(key_views);
 
         sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));
         view.busiest.truncate(ROWS_MAX);

@@ -17,13 +17,15 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// An older snapshot is never shown, and its memory is freed.
+/// A cached snapshot is dropped at this age, so that it is not shown and its memory is freed.
 const AGE_MAX: Duration = Duration::from_secs(30);
-/// How long a page waits for a new snapshot if it could show the last one, and if there is none.
+/// How long a page waits for a new snapshot if it could show the cached one instead.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
+/// How long a page waits for a new snapshot if none is cached.
 const FIRST_WAIT: Duration = Duration::from_secs(2);
 const DAY_S: u64 = 86_400;
 
+/// The analysis of all machines' outcomes at one moment.
 pub struct Snapshot {
     pub view: OutcomesView,
     pub traffic: Traffic,
@@ -33,13 +35,13 @@ pub struct Snapshot {
 }
 
 #[derive(Default)]
-pub(super) struct Cache {
+pub(super) struct SnapshotCache {
     latest: Option<(Instant, Arc<Snapshot>)>,
     /// Whether a refresh has begun since this machine's last step.
     is_requested: bool,
 }
 
-impl Cache {
+impl SnapshotCache {
     pub(super) fn handle_step(&mut self) {
         self.is_requested = false;
         self.latest.take_if(|(at, _)| at.elapsed() > AGE_MAX);
@@ -51,10 +53,10 @@ impl Trends {
         Ok(self.collect().await?.view.clone())
     }
 
-    /// A recent snapshot. `None` if there is none in time, because a page must not wait for an
-    /// unresponsive machine.
+    /// Returns a recent snapshot. Returns `None` if none is ready in time, because a page must not
+    /// wait for an unresponsive machine.
     pub async fn snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
-        let (was_requested, has_one) = {
+        let (was_requested, is_cached) = {
             let mut cache = self.cache.lock();
             (
                 std::mem::replace(&mut cache.is_requested, true),
@@ -64,20 +66,20 @@ impl Trends {
 
         let refresh = async {
             if was_requested {
-                drop(self.comparing.lock().await);
+                // Wait for a refresh that is still running.
+                drop(self.comparison_lock.lock().await);
             } else {
+                // The refresh has its own task, so that it continues after the timeout.
                 let this = Arc::clone(self);
-                drop(
-                    worker::spawn(
-                        "comparing outcomes",
-                        async move { drop(this.collect().await) },
-                    )
-                    .await,
-                );
+                let task = worker::spawn("comparing outcomes", async move {
+                    drop(this.collect().await);
+                });
+                drop(task.await);
             }
         };
-        let _may_finish_later =
-            tokio::time::timeout(if has_one { REFRESH_WAIT } else { FIRST_WAIT }, refresh).await;
+        let wait = if is_cached { REFRESH_WAIT } else { FIRST_WAIT };
+        let _may_finish_later = tokio::time::timeout(wait, refresh).await;
+
         self.cache
             .lock()
             .latest
@@ -85,9 +87,9 @@ impl Trends {
             .map(|(_, snapshot)| Arc::clone(snapshot))
     }
 
-    /// A new snapshot.
+    /// Collects a new snapshot from all machines, and caches it.
     pub async fn collect(&self) -> Result<Arc<Snapshot>, NodeError> {
-        let _guard = self.comparing.lock().await;
+        let _guard = self.comparison_lock.lock().await;
         let at_ms = WallTime::now().as_millis();
         let ((counts, unanswered), times, dependencies, crash) = tokio::join!(
             self.gather(0..PARTS),
@@ -98,7 +100,7 @@ impl Trends {
         );
 
         let compare = move || {
-            let traffic = merge(&counts, &times);
+            let traffic = merge_histories(&counts, &times);
             Ok((
                 causes::find(&traffic, &dependencies),
                 SeriesView::all(&traffic, at_ms),
@@ -120,7 +122,7 @@ impl Trends {
                 ..Filter::default()
             };
             let entries = self.timeline.view(&filter).await.entries;
-            let site = evidence::Site {
+            let site = evidence::SiteEvidence {
                 view: &view,
                 traffic: &traffic,
                 dependencies: &dependencies,
@@ -147,21 +149,22 @@ impl Trends {
         )
     }
 
-    /// Every machine runs the same app, so one that does not respond leaves little out.
+    /// Merges the dependencies of all machines. A machine that does not respond leaves little out,
+    /// because every machine runs the same app.
     async fn gather_dependencies(&self) -> Dependencies {
-        let own = async { self.local_dependencies() };
+        let local = async { self.local_dependencies() };
         Dependencies::merge(
             self.cluster
-                .ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, own)
+                .ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, local)
                 .await
                 .0,
         )
     }
 }
 
-fn merge(counts: &[History], times: &[History]) -> Traffic {
-    // A machine that was updated has counts from before it recorded durations. One that has joined
-    // has neither.
+fn merge_histories(counts: &[History], times: &[History]) -> Traffic {
+    // Find how far back the durations are complete. A machine that was updated has counts from
+    // before it recorded durations, whereas one that has joined lacks both.
     let known_s = |part| Merged::of(std::slice::from_ref(part)).known_s();
     let spans = counts
         .iter()

@@ -61,10 +61,11 @@ pub struct LastingChange {
     /// Sentences that explain the result, and name what `linked` has changed. May be empty.
     #[serde(default)]
     pub trigger: String,
-    /// What follows from it in the components that depend on this one.
+    /// The effects of the change on the components that depend on this one.
     #[serde(default)]
     pub effects: Vec<String>,
-    /// The components in which it shows, and the queues, tasks and sinks of a failing export.
+    /// The components in which the change shows, and the queues, tasks and sinks of a failing
+    /// export.
     #[serde(default)]
     pub affected: Vec<Resource>,
     /// The recent errors of those components.
@@ -109,7 +110,7 @@ pub struct SeriesView {
 }
 
 impl OutcomesView {
-    /// A view without its lasting changes.
+    /// Builds a view whose lasting changes are still empty.
     pub(super) fn new(
         series: Vec<SeriesView>,
         traffic: &Traffic,
@@ -154,7 +155,7 @@ impl OutcomesView {
 }
 
 impl LastingChange {
-    /// The text, and what was changed when it began.
+    /// Returns the text of the change, followed by what triggered it.
     pub fn headline(&self) -> String {
         format!("{} {}", self.text, self.trigger)
             .trim_end()
@@ -179,6 +180,7 @@ impl SeriesView {
         format!("{}{unit}", if mean < 10.0 { mean } else { mean.round() })
     }
 
+    /// Builds the view of every series in the traffic.
     pub(super) fn all(
         Traffic {
             counts,

@@ -1,6 +1,6 @@
 //! The first sentence and the state of the verdict, for each kind of evidence.
 
-use super::{Evidence, Judgement, State};
+use super::{Assessment, Evidence, State};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -8,7 +8,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 fn healthy<'e>() -> Evidence<'e> {
     let names = [(NodeId(3), "n3".to_owned())].into();
     Evidence {
-        counts: Some(Judgement::new(State::Ok, "Requests succeed.")),
+        counts: Some(Assessment::new(State::Ok, "Requests succeed.")),
         names,
         ..Evidence::default()
     }
@@ -41,7 +41,7 @@ fn assert_begins(evidence: &Evidence<'_>, state: State, beginning: &str) {
 }
 
 #[test]
-fn the_first_sentence_says_whether_requests_succeed() {
+fn the_first_sentence_states_whether_requests_succeed() {
     assert_begins(&healthy(), State::Ok, "Requests succeed. All is well.");
     assert_begins(
         &Evidence::default(),
@@ -57,9 +57,9 @@ fn the_first_sentence_says_whether_requests_succeed() {
         "Requests through a load balancer fail",
     );
 
-    let changed = Judgement {
+    let changed = Assessment {
         remark: Some("Traffic has changed."),
-        ..Judgement::new(State::Notice, "Requests succeed.")
+        ..Assessment::new(State::Notice, "Requests succeed.")
     };
     let alarms = alarm_on_n3(Code::SlowDisk);
     let evidence = Evidence {
