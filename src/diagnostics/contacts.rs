@@ -20,18 +20,18 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 
-const SITE: &str = "the second site";
+const SITE_PURPOSE: &str = "the second site";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Contact {
-    /// `HOST:PORT`, over TCP. DNS uses UDP too.
+    /// The address as `HOST:PORT`. It is contacted over TCP, and a DNS server also over UDP.
     pub address: String,
     pub purpose: String,
-    /// `HOST:PORT` of the proxy; null for a direct connection.
+    /// The `HOST:PORT` of the proxy, or null for a direct connection.
     pub proxy: Option<String>,
-    /// False if `may_call` lacks it, so that it is not contacted.
+    /// False if the address is not contacted, because `may_call` does not list it.
     pub allowed: bool,
-    /// The machines for which this holds.
+    /// The machines to which this entry applies.
     pub machines: BTreeSet<String>,
 }
 
@@ -62,7 +62,7 @@ impl Contact {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ContactList {
     pub contacts: Vec<Contact>,
-    /// Their own files may name further addresses.
+    /// The machines that did not respond. Their configuration files may name further addresses.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -73,12 +73,13 @@ pub struct Contacts {
     sign_on: Arc<SignOn>,
 }
 
-/// The scheme of a URL, and its `HOST:PORT`. The rest may have a secret.
-fn server_of(url: &str) -> Option<(&str, String)> {
+/// Returns the scheme of a URL and its `HOST:PORT`. The rest is dropped, because it may contain a
+/// secret.
+fn parse_server(url: &str) -> Option<(&str, String)> {
     let (scheme, rest) = url
         .split_once("://")
         .filter(|(scheme, _)| ["http", "https", "tcp", "tls"].contains(scheme))?;
-    let place = rest
+    let authority = rest
         .split(['/', '?', '#'])
         .next()?
         .rsplit('@')
@@ -86,13 +87,13 @@ fn server_of(url: &str) -> Option<(&str, String)> {
         .to_ascii_lowercase();
     Some((
         scheme,
-        ringfort_base::listen::with_port(&place, if scheme == "https" { 443 } else { 80 }),
+        ringfort_base::listen::with_port(&authority, if scheme == "https" { 443 } else { 80 }),
     ))
 }
 
-/// What an admin names freely.
-fn of_settings(settings: &Settings) -> Vec<Contact> {
-    let address = |url: &str| server_of(url).map(|(_, address)| address);
+/// Returns the servers in the settings that `may_call` does not restrict.
+fn unguarded_contacts(settings: &Settings) -> Vec<Contact> {
+    let address = |url: &str| parse_server(url).map(|(_, address)| address);
     let relay = settings
         .mail
         .as_ref()
@@ -111,25 +112,27 @@ fn of_settings(settings: &Settings) -> Vec<Contact> {
             "the proxy for outgoing calls",
         ),
     ];
-    let mut all: Vec<_> = direct
-        .into_iter()
-        .filter_map(|(at, purpose)| Some(Contact::direct(at?, purpose)))
-        .collect();
-    if let Some(mut s3) = settings
-        .s3_backups
-        .as_ref()
-        .and_then(|it| Endpoint::from_admin_url(&it.dir.url).ok())
+
+    let mut contacts = Vec::new();
+    for (address, purpose) in direct {
+        if let Some(address) = address {
+            contacts.push(Contact::direct(address, purpose));
+        }
+    }
+
+    if let Some(backups) = &settings.s3_backups
+        && let Ok(mut s3) = Endpoint::from_admin_url(&backups.dir.url)
     {
         settings.calls.route(&mut s3);
         let proxy = s3.proxy.as_ref().map(ToString::to_string);
-        all.push(Contact {
+        contacts.push(Contact {
             proxy,
             ..Contact::direct(s3.address(), "backups to S3")
         });
     }
 
     let hub = settings.hub.client.as_ref().map(HubClient::inbox);
-    let of_vendor = [
+    let vendor_servers = [
         (&hub, "check-ins with the vendor's hub"),
         (
             &settings.vendor,
@@ -137,22 +140,23 @@ fn of_settings(settings: &Settings) -> Vec<Contact> {
         ),
         (&settings.support.upload, "uploads to support"),
     ];
-    for (vendor, purpose) in of_vendor
-        .into_iter()
-        .filter_map(|(vendor, purpose)| Some((vendor.as_ref()?, purpose)))
-    {
-        let proxy = vendor.proxy.as_deref().and_then(address);
-        all.extend(
-            proxy
-                .clone()
-                .map(|proxy| Contact::direct(proxy, "the proxy to the vendor")),
-        );
-        all.extend(address(&vendor.url).map(|address| Contact {
-            proxy,
-            ..Contact::direct(address, purpose)
-        }));
+    for (server, purpose) in vendor_servers {
+        let Some(server) = server else {
+            continue;
+        };
+
+        let proxy = server.proxy.as_deref().and_then(address);
+        if let Some(proxy) = &proxy {
+            contacts.push(Contact::direct(proxy.clone(), "the proxy to the vendor"));
+        }
+        if let Some(address) = address(&server.url) {
+            contacts.push(Contact {
+                proxy,
+                ..Contact::direct(address, purpose)
+            });
+        }
     }
-    all
+    contacts
 }
 
 impl Contacts {
@@ -165,19 +169,26 @@ impl Contacts {
         }
     }
 
+    /// Merges the contacts of all machines.
     pub async fn of_all(&self) -> ContactList {
         self.control.catch_up_if_possible().await;
+
         let (lists, unanswered) = self
             .cluster
-            .ask_all(Question::Contacts, DIAGNOSIS_TIMEOUT, self.here())
+            .ask_all(Question::Contacts, DIAGNOSIS_TIMEOUT, self.local_contacts())
             .await;
-        let mut all = BTreeMap::<Contact, BTreeSet<String>>::new();
+
+        let mut machines_by_contact = BTreeMap::<Contact, BTreeSet<String>>::new();
         for mut contact in lists.into_iter().flatten() {
             let machines = std::mem::take(&mut contact.machines);
-            all.entry(contact).or_default().extend(machines);
+            machines_by_contact
+                .entry(contact)
+                .or_default()
+                .extend(machines);
         }
+
         ContactList {
-            contacts: all
+            contacts: machines_by_contact
                 .into_iter()
                 .map(|(it, machines)| Contact { machines, ..it })
                 .collect(),
@@ -185,47 +196,46 @@ impl Contacts {
         }
     }
 
-    pub async fn here(&self) -> Vec<Contact> {
+    /// Returns the addresses that this machine may contact.
+    pub async fn local_contacts(&self) -> Vec<Contact> {
         let settings = self.configuration.now();
         let state = self.control.state();
-        let mut all = of_settings(settings.configured());
-        all.extend(
-            self.guarded(settings.configured())
-                .into_iter()
-                .map(|(contact, _)| contact),
-        );
-        for (_, member) in state
-            .members
-            .iter()
-            .filter(|(node, _)| **node != self.cluster.who.node)
-        {
-            all.extend(
-                member
-                    .addresses
-                    .iter()
-                    .map(|it| Contact::direct(it.clone(), &format!("machine `{}`", member.name))),
-            );
+
+        let mut contacts = unguarded_contacts(settings.configured());
+        let guarded = self.guarded_contacts(settings.configured());
+        contacts.extend(guarded.into_iter().map(|(contact, _)| contact));
+
+        for (node, member) in state.members.iter() {
+            if *node == self.cluster.who.node {
+                continue;
+            }
+            for address in &member.addresses {
+                let purpose = format!("machine `{}`", member.name);
+                contacts.push(Contact::direct(address.clone(), &purpose));
+            }
         }
+
         let resolvers = worker::block("reading the resolvers", || Ok(resolve::servers()))
             .await
             .unwrap_or_default();
-        all.extend(
-            resolvers
-                .iter()
-                .map(|it| Contact::direct(it.to_string(), "DNS, also over UDP")),
-        );
-        all.iter_mut()
-            .for_each(|contact| contact.machines = [self.cluster.who.name.clone()].into());
-        all
+        for resolver in &resolvers {
+            contacts.push(Contact::direct(resolver.to_string(), "DNS, also over UDP"));
+        }
+
+        for contact in &mut contacts {
+            contact.machines = [self.cluster.who.name.clone()].into();
+        }
+        contacts
     }
 
-    /// What `may_call` guards, each with its endpoint if it is allowed.
-    fn guarded(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
+    /// Returns the servers that `may_call` restricts, each with its endpoint if it is allowed.
+    fn guarded_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
         let state = self.control.state();
         let sections = &state.sections;
-        let of_provider = self.sign_on.urls();
+
+        let sign_on_urls = self.sign_on.urls();
         let mut urls = Vec::from_iter(
-            of_provider
+            sign_on_urls
                 .iter()
                 .map(|url| (Some(url.as_str()), "single sign-on".to_owned())),
         );
@@ -260,12 +270,12 @@ impl Contacts {
         urls.extend(
             dial.iter()
                 .flat_map(|dial| &dial.addresses)
-                .map(|url| (Some(url.as_str()), SITE.to_owned())),
+                .map(|url| (Some(url.as_str()), SITE_PURPOSE.to_owned())),
         );
 
         let mut servers = BTreeSet::from_iter(
             urls.into_iter()
-                .filter_map(|(url, purpose)| Some((server_of(url?)?, purpose))),
+                .filter_map(|(url, purpose)| Some((parse_server(url?)?, purpose))),
         );
         for address in settings.may_call.iter().map(|it| it.to_ascii_lowercase()) {
             if !servers.iter().any(|((_, used), _)| *used == address) {
@@ -280,12 +290,13 @@ impl Contacts {
                 ));
             }
         }
+
         let describe = |((scheme, address), purpose): ((&str, String), String)| {
             let mut endpoint =
                 Endpoint::new(&format!("{scheme}://{address}/"), &settings.may_call).ok();
-            endpoint
-                .iter_mut()
-                .for_each(|endpoint| settings.calls.route(endpoint));
+            if let Some(endpoint) = &mut endpoint {
+                settings.calls.route(endpoint);
+            }
             let proxy = endpoint
                 .as_ref()
                 .and_then(|it| it.proxy.as_ref())
@@ -302,8 +313,8 @@ impl Contacts {
         servers.into_iter().map(describe).collect()
     }
 
-    /// Connects to each server once. A program on loopback may run on one machine only, so it is
-    /// left out.
+    /// Connects once to each server that `may_call` allows. Loopback addresses are skipped, because
+    /// such a program may run on one machine only.
     pub(crate) async fn test(&self, settings: &Settings) -> Result<String, String> {
         if settings
             .config
@@ -312,29 +323,37 @@ impl Contacts {
         {
             settings.calls.authorities().await?;
         }
-        let allowed = self
-            .guarded(settings)
-            .into_iter()
-            .filter_map(|(it, endpoint)| Some((it.address.clone(), (it, endpoint?))));
-        let servers =
-            BTreeMap::from_iter(allowed.filter(|(_, (_, endpoint))| !endpoint.is_loopback()));
+
+        let mut servers = BTreeMap::new();
+        for (contact, endpoint) in self.guarded_contacts(settings) {
+            if let Some(endpoint) = endpoint
+                && !endpoint.is_loopback()
+            {
+                servers.insert(contact.address.clone(), (contact, endpoint));
+            }
+        }
         let results = join_all(
             servers
                 .into_values()
                 .map(|(contact, endpoint)| self.probe(settings, contact, endpoint)),
         )
         .await;
+
         let failures: Vec<_> = results
             .iter()
             .filter_map(|result| result.clone().err())
             .collect();
-        match results.into_iter().flatten().collect::<Vec<_>>().join(", ") {
-            _ if !failures.is_empty() => Err(failures.join("; ")),
-            reached if reached.is_empty() => Ok(
-                "`may_call` names no other machine, so there is nothing to connect to".to_owned(),
-            ),
-            reached => Ok(format!("it reaches {reached}")),
+        if !failures.is_empty() {
+            return Err(failures.join("; "));
         }
+
+        let reached = results.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        if reached.is_empty() {
+            return Ok(
+                "`may_call` names no other machine, so there is nothing to connect to".to_owned(),
+            );
+        }
+        Ok(format!("it reaches {reached}"))
     }
 
     async fn probe(
@@ -344,28 +363,28 @@ impl Contacts {
         mut endpoint: Endpoint,
     ) -> Result<String, String> {
         let state = self.control.state();
-        let stream = match state
-            .site_link()
-            .and_then(|link| link.dial())
-            .filter(|_| contact.purpose == SITE)
-        {
-            Some(dial) => line::connect(&settings.calls, dial, &mut endpoint).await?,
-            None => settings.calls.connect(&mut endpoint).await?,
+        let stream = match state.site_link().and_then(|link| link.dial()) {
+            Some(dial) if contact.purpose == SITE_PURPOSE => {
+                line::connect(&settings.calls, dial, &mut endpoint).await?
+            }
+            Some(_) | None => settings.calls.connect(&mut endpoint).await?,
         };
-        let way = format!("{} ({})", contact.address, contact.route());
+
+        let label = format!("{} ({})", contact.address, contact.route());
         if endpoint.is_tls || endpoint.proxy.is_none() {
-            return Ok(way);
+            return Ok(label);
         }
-        // So far only the proxy is reached.
+
+        // Without TLS the connection has only reached the proxy. A request tests the server.
         match endpoint
             .head(stream)
             .await
-            .map_err(|why| format!("{way}: {why}"))?
+            .map_err(|why| format!("{label}: {why}"))?
         {
             status @ (403 | 502..=504) => Err(format!(
-                "{way}: the proxy or the server answers {status} to `HEAD /` in plain HTTP"
+                "{label}: the proxy or the server answers {status} to `HEAD /` in plain HTTP"
             )),
-            _ => Ok(way),
+            _ => Ok(label),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Handles crash reports on a running node. It reports the node's own panics, delivers reports that
-//! no peer has yet, and stores those of peers. Any node answers for the whole cluster. [`classify`]
-//! builds the reports.
+//! peers still lack, and stores the reports of peers. Any node can list the reports of the whole
+//! cluster. [`classify`] builds the reports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use ringfort_base::{cgroup, flight};
 use tokio::sync::mpsc;
 
 use crate::crashes::crash_sender::PeerList;
-use crate::crashes::repeated::Followed;
+use crate::crashes::repeated::TrackedRepeats;
 use crate::crashes::stacks::{Backtrace, StackCopy};
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
@@ -49,53 +49,56 @@ pub mod stacks;
 pub mod view;
 pub mod whole_program;
 
-/// Panics of one kind that are reported per minute. The rest are counted in the next report.
-const PANICS_A_MINUTE: usize = 3;
-/// Kinds of panics that are tracked at a time.
-const PANIC_KINDS: usize = 64;
+/// At most this many panics of one cause are reported per minute. The rest are counted in the next
+/// report.
+const PANIC_REPORTS_PER_MINUTE: usize = 3;
+/// At most this many causes of panics are tracked at a time. Further ones are not reported.
+const PANIC_CAUSES_MAX: usize = 64;
 /// The retry interval for undelivered reports.
 const CRASH_DELIVERY_EVERY: Duration = Duration::from_secs(15);
 /// How often the peer list is compared with its file when no change is signalled.
 const PEER_LIST_EVERY: Duration = Duration::from_secs(5);
 
-const WINDOW: Duration = Duration::from_secs(60);
+const PANIC_WINDOW: Duration = Duration::from_secs(60);
 
-/// How often each cause was reported lately.
+/// Limits how often the panics of each cause are reported. The keys are fingerprints.
 #[derive(Debug, Default)]
-struct Repeats(BTreeMap<String, RepeatCount>);
+struct PanicLimiter(BTreeMap<String, PanicCount>);
 
 #[derive(Debug)]
-struct RepeatCount {
+struct PanicCount {
     since: Instant,
     reported: usize,
-    /// Panics that were not reported.
-    more: u64,
+    /// The number of panics that were not reported since the last report.
+    suppressed: u64,
 }
 
-impl Repeats {
-    /// `Some` if this panic is to be reported, with the number suppressed before it.
+impl PanicLimiter {
+    /// Returns the number of panics suppressed before this one, or `None` to suppress this one too.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
-        if self.0.len() >= PANIC_KINDS && !self.0.contains_key(cause) {
+        if self.0.len() >= PANIC_CAUSES_MAX && !self.0.contains_key(cause) {
             self.0
-                .retain(|_, often| now.saturating_duration_since(often.since) < WINDOW);
-            if self.0.len() >= PANIC_KINDS {
+                .retain(|_, count| now.saturating_duration_since(count.since) < PANIC_WINDOW);
+            if self.0.len() >= PANIC_CAUSES_MAX {
                 return None;
             }
         }
-        let often = self.0.entry(cause.to_owned()).or_insert(RepeatCount {
+
+        let count = self.0.entry(cause.to_owned()).or_insert(PanicCount {
             since: now,
             reported: 0,
-            more: 0,
+            suppressed: 0,
         });
-        if now.saturating_duration_since(often.since) >= WINDOW {
-            (often.since, often.reported) = (now, 0);
+        if now.saturating_duration_since(count.since) >= PANIC_WINDOW {
+            (count.since, count.reported) = (now, 0);
         }
-        if often.reported >= PANICS_A_MINUTE {
-            often.more += 1;
+
+        if count.reported >= PANIC_REPORTS_PER_MINUTE {
+            count.suppressed += 1;
             return None;
         }
-        often.reported += 1;
-        Some(std::mem::take(&mut often.more))
+        count.reported += 1;
+        Some(std::mem::take(&mut count.suppressed))
     }
 }
 
@@ -106,23 +109,23 @@ pub struct CrashReports {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
-    ends: Arc<PeerExits>,
+    peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
     /// The reports of the app whose failures can still repeat.
-    followed: Mutex<BTreeMap<CrashId, Followed>>,
+    tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
 impl CrashReports {
-    pub fn new(runtime: &Runtime, ends: Arc<PeerExits>, timeline: Arc<Timeline>) -> Self {
+    pub fn new(runtime: &Runtime, peer_exits: Arc<PeerExits>, timeline: Arc<Timeline>) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
-            ends,
+            peer_exits,
             timeline,
-            followed: Mutex::default(),
+            tracked_repeats: Mutex::default(),
         }
     }
 
@@ -133,23 +136,24 @@ impl CrashReports {
     /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current,
     /// until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
-        let mut moved = self.control.watch_index();
-        let mut lists = tokio::time::interval(PEER_LIST_EVERY);
+        let mut control_changes = self.control.watch_index();
+        let mut peer_list_check = tokio::time::interval(PEER_LIST_EVERY);
         let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
-        for tick in [&mut lists, &mut delivery] {
+        for tick in [&mut peer_list_check, &mut delivery] {
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         }
-        let mut repeats = Repeats::default();
+
+        let mut limiter = PanicLimiter::default();
         let mut written = None;
         loop {
             tokio::select! {
                 () = self.stopping.begun() => return,
-                Some(said) = panics.recv() => {
-                    self.report_panic(&said, &mut repeats).await;
-                    flight::note_panics_reported(said.number);
+                Some(panic) = panics.recv() => {
+                    self.report_panic(&panic, &mut limiter).await;
+                    flight::note_panics_reported(panic.number);
                 }
-                Ok(()) = moved.changed() => self.note_peers(&mut written).await,
-                _at = lists.tick() => self.note_peers(&mut written).await,
+                Ok(()) = control_changes.changed() => self.save_peer_list(&mut written).await,
+                _at = peer_list_check.tick() => self.save_peer_list(&mut written).await,
                 _at = delivery.tick() => {
                     self.save_repeats(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
@@ -158,20 +162,23 @@ impl CrashReports {
         }
     }
 
-    async fn note_peers(&self, written: &mut Option<PeerList>) {
+    /// Writes the crash sender's peer list, unless it equals the one that was last `written`.
+    async fn save_peer_list(&self, written: &mut Option<PeerList>) {
         let list = self.peer_list();
         if written.as_ref() == Some(&list) {
             return;
         }
+
         let data = self.disk.dir().to_owned();
-        let wanted = list.clone();
-        let done = worker::block("noting peers", move || {
-            wanted.write(&data).map_err(|source| NodeError::Io {
+        let to_write = list.clone();
+        let writing = worker::block("noting peers", move || {
+            to_write.write(&data).map_err(|source| NodeError::Io {
                 doing: "noting peers",
                 source,
             })
         });
-        match done.await {
+
+        match writing.await {
             Ok(()) => *written = Some(list),
             Err(error) => {
                 tracing::warn!(%error, "whom to tell of a crash could not be written down")
@@ -179,21 +186,23 @@ impl CrashReports {
         }
     }
 
-    async fn report_panic(&self, said: &PanicRecord, repeats: &mut Repeats) {
-        let reason = format!("panic: {}", said.message);
-        let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&said.backtrace));
-        let Some(before) = repeats.admit(&cause, time::mono()) else {
+    async fn report_panic(&self, panic: &PanicRecord, limiter: &mut PanicLimiter) {
+        let reason = format!("panic: {}", panic.message);
+        let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&panic.backtrace));
+        let Some(suppressed) = limiter.admit(&cause, time::mono()) else {
             return;
         };
+
         let crash_context = flight::own_crash_context().unwrap_or_default();
         let Some(mut report) =
             classify::report(self.cluster.who.node, Kind::Panic, reason, &crash_context)
         else {
             return;
         };
-        classify::add_panic(&mut report, said);
-        report.repeats = before;
-        self.keep_own(&self.complete(report, None)).await;
+
+        classify::add_panic(&mut report, panic);
+        report.repeats = suppressed;
+        self.store_and_deliver(&self.complete(report, None)).await;
     }
 
     /// Reports a failure of the app. `log` is the app's own, without any text of devices.
@@ -228,6 +237,7 @@ impl CrashReports {
             }
             None => None,
         };
+
         let report = self.complete(
             Report {
                 backtrace,
@@ -237,21 +247,22 @@ impl CrashReports {
             },
             native,
         );
-        let is_kept = self.keep_own(&report).await;
-        self.followed.lock().insert(
+
+        let is_stored = self.store_and_deliver(&report).await;
+        self.tracked_repeats.lock().insert(
             report.id.clone(),
-            Followed::new(repeats, (!is_kept).then_some(report)),
+            TrackedRepeats::new(repeats, (!is_stored).then_some(report)),
         );
     }
 
     /// Completes the report of a failure that this process has survived.
     fn complete(&self, mut report: Report, native: Option<Backtrace>) -> Report {
-        let me = std::process::id();
+        let pid = std::process::id();
         report.name.clone_from(&self.cluster.who.name);
         report.fatal = false;
         report.uptime_ms = time::millis(self.cluster.started.elapsed());
-        report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
-        report.open_files = procfs::open_file_count(me);
+        report.memory = procfs::memory(pid, cgroup::Group::own().as_ref());
+        report.open_files = procfs::open_file_count(pid);
         report.disk = self.disk.space().map(|space| Disk {
             free: space.free,
             total: space.total,
@@ -259,21 +270,21 @@ impl CrashReports {
         stacks::finish_report(report, native)
     }
 
-    /// Stores and delivers a report of this node. Returns false if the disk has refused it.
-    async fn keep_own(&self, report: &Report) -> bool {
-        self.tell_crash(report);
+    /// Stores and delivers a report of this node. Returns false if it could not be stored.
+    async fn store_and_deliver(&self, report: &Report) -> bool {
+        self.announce_crash(report);
 
         let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
-        let kept = worker::block("keeping a crash report", move || {
-            let kept = crashes
+        let saving = worker::block("keeping a crash report", move || {
+            crashes
                 .keep(&report)
-                .and_then(|()| crashes.to_deliver(&report.id));
-            kept.map_err(|source| NodeError::Io {
-                doing: "keeping a crash report",
-                source,
-            })
+                .and_then(|()| crashes.to_deliver(&report.id))
+                .map_err(|source| NodeError::Io {
+                    doing: "keeping a crash report",
+                    source,
+                })
         });
-        if let Err(error) = kept.await {
+        if let Err(error) = saving.await {
             tracing::error!(%error, "a crash report could not be kept");
             return false;
         }
@@ -284,60 +295,64 @@ impl CrashReports {
 
     async fn deliver_all(&self) {
         let crashes = self.crash_files();
-        let todo = worker::block("looking for crash reports", move || {
+        let undelivered = worker::block("looking for crash reports", move || {
             Ok(crashes.undelivered())
         })
         .await;
-        for id in todo.unwrap_or_default() {
+        for id in undelivered.unwrap_or_default() {
             self.deliver(&id).await;
         }
     }
 
     /// Sends a report to two peers, or to all if there are fewer.
     async fn deliver(&self, id: &CrashId) {
-        let blackbox_peers = self.ends.blackbox_peers();
-        let wanted = CRASH_COPIES.min(blackbox_peers.len());
+        let blackbox_peers = self.peer_exits.blackbox_peers();
+        let copies_needed = CRASH_COPIES.min(blackbox_peers.len());
         let crashes = self.crash_files();
-        let read = id.clone();
+        let report_id = id.clone();
         let report = worker::block("reading a crash report", move || {
-            crashes.read(&read).map_err(|source| NodeError::Io {
+            crashes.read(&report_id).map_err(|source| NodeError::Io {
                 doing: "reading a crash report",
                 source,
             })
         });
-        let mut kept = 0;
+
+        let mut copies = 0;
         match report.await {
             // Earlier releases made reports without a node if the identity was gone. No peer
             // accepts those.
-            Ok(Some(report)) if report.node != self.cluster.who.node => kept = wanted,
+            Ok(Some(report)) if report.node != self.cluster.who.node => copies = copies_needed,
             Ok(Some(report)) => {
                 let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
                 for peer in blackbox_peers {
-                    if kept >= wanted {
+                    if copies >= copies_needed {
                         break;
                     }
-                    kept += usize::from(
-                        self.cluster
-                            .diagnose(peer, &request, DIAGNOSIS_TIMEOUT)
-                            .await
-                            == Ok(DiagnosisResponse::Kept),
-                    );
+                    let response = self
+                        .cluster
+                        .diagnose(peer, &request, DIAGNOSIS_TIMEOUT)
+                        .await;
+                    if response == Ok(DiagnosisResponse::Kept) {
+                        copies += 1;
+                    }
                 }
             }
             // A missing or damaged report can never be delivered.
-            Ok(None) => kept = wanted,
+            Ok(None) => copies = copies_needed,
             Err(error) => {
                 tracing::warn!(%error, id = id.as_str(), "a crash report cannot be read and is not sent on");
-                kept = wanted;
+                copies = copies_needed;
             }
         }
-        if kept >= wanted {
+
+        if copies >= copies_needed {
             self.crash_files().delivered(id);
         }
     }
 
-    /// Logs the report and records an event, unless a better report of the same end has done so.
-    fn tell_crash(&self, report: &Report) {
+    /// Logs the report and records an event. The event is skipped if a better report of the same
+    /// exit has recorded one.
+    fn announce_crash(&self, report: &Report) {
         let Report {
             node,
             name,
@@ -347,11 +362,11 @@ impl CrashReports {
         } = report;
         tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
 
-        let (kind, how, cause) = if report.fatal {
-            let Some((how, cause)) = self.ends.record_crash_report(report) else {
+        let (kind, description, cause) = if report.fatal {
+            let Some((description, cause)) = self.peer_exits.record_crash_report(report) else {
                 return;
             };
-            (event::Kind::Crash, how, Some(cause))
+            (event::Kind::Crash, description, Some(cause))
         } else {
             (
                 event::Kind::Failure,
@@ -359,7 +374,7 @@ impl CrashReports {
                 None,
             )
         };
-        let mut event = Event::of_node(kind, *node, format!("machine `{name}` {how}"));
+        let mut event = Event::of_node(kind, *node, format!("machine `{name}` {description}"));
         event.facts.crash = cause;
         self.timeline.record_events(vec![event]);
     }
@@ -380,11 +395,12 @@ impl CrashReports {
                 return DiagnosisResponse::Nothing;
             }
         };
-        // One at a time, because each makes room for itself.
-        static TURN: Mutex<()> = Mutex::new(());
+
+        // Reports are stored one at a time, because each one may evict others to make room.
+        static STORE_LOCK: Mutex<()> = Mutex::new(());
         let crashes = self.crash_files();
-        let kept = worker::block("keeping a crash report", move || {
-            let _turn = TURN.lock();
+        let saving = worker::block("keeping a crash report", move || {
+            let _guard = STORE_LOCK.lock();
             let io = |source| NodeError::Io {
                 doing: "keeping a crash report",
                 source,
@@ -393,9 +409,12 @@ impl CrashReports {
             crashes.keep(&report).map_err(io)?;
             Ok(is_new.then_some(report))
         });
-        match kept.await {
-            Ok(new) => {
-                new.iter().for_each(|report| self.tell_crash(report));
+
+        match saving.await {
+            Ok(new_report) => {
+                if let Some(report) = &new_report {
+                    self.announce_crash(report);
+                }
                 DiagnosisResponse::Kept
             }
             Err(error) => {
@@ -405,8 +424,8 @@ impl CrashReports {
         }
     }
 
-    /// Answers a crash sender, which may only ask this node to store a report.
-    pub async fn answer_crash_sender(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    /// Handles the request of a crash sender, which is only allowed to store a report.
+    pub async fn handle_crash_sender_request(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame {
                 request: Request::Diagnosis(request),
@@ -420,6 +439,7 @@ impl CrashReports {
             }
             Ok(_) | Err(_) => Response::Refused(Why::NotOwner),
         };
+
         let steady_ms = SteadyTime::now().as_millis();
         ResponseFrame {
             view: self.control.view().index,
@@ -433,7 +453,7 @@ impl CrashReports {
         .encode()
     }
 
-    /// Summaries of the reports stored here.
+    /// Returns summaries of the reports that this node stores.
     pub async fn find_crashes(&self) -> DiagnosisResponse {
         let reports = list(self.disk.dir())
             .await
@@ -447,20 +467,22 @@ impl CrashReports {
         )
     }
 
-    /// Summaries of the reports stored here that match `search`.
+    /// Returns summaries of this node's stored reports that match `search`.
     pub async fn search_crashes(&self, search: &CrashSearch) -> DiagnosisResponse {
         let filter = match Filter::new(search) {
             Ok(filter) => filter,
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
-        // Uses the permit for log searches, because it also reads the disk and occupies a core
-        // briefly.
-        let Ok(turn) = self.permits.enter_log_search() else {
+
+        // This search takes the permit for log searches, because it also reads the disk and briefly
+        // occupies a core.
+        let Ok(permit) = self.permits.enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
+
         let crashes = self.crash_files();
         let found = worker::block("looking through crash reports", move || {
-            let _turn = turn;
+            let _permit = permit;
             let found = crashes.find(
                 &|report| filter.fits(report),
                 Some(time::mono() + CRASH_SEARCH_BUDGET),
@@ -470,23 +492,26 @@ impl CrashReports {
                 source,
             })
         });
-        found.await.map_or(DiagnosisResponse::Nothing, |found| {
-            DiagnosisResponse::CrashesFound {
-                reports: found
-                    .reports
-                    .iter()
-                    .map(|short| Blob(short.encode().into()))
-                    .collect(),
-                cut: found.cut,
-            }
-        })
+        let Ok(found) = found.await else {
+            return DiagnosisResponse::Nothing;
+        };
+
+        DiagnosisResponse::CrashesFound {
+            reports: found
+                .reports
+                .iter()
+                .map(|short| Blob(short.encode().into()))
+                .collect(),
+            cut: found.cut,
+        }
     }
 
-    /// A whole report, if this node stores it.
+    /// Returns a whole report, if this node stores it.
     pub async fn find_crash(&self, id: &str) -> DiagnosisResponse {
         let Some(id) = CrashId::parse(id) else {
             return DiagnosisResponse::Crash(None);
         };
+
         let crashes = self.crash_files();
         let read = worker::block("reading a crash report", move || {
             crashes.read(&id).map_err(|source| NodeError::Io {
@@ -518,14 +543,14 @@ pub async fn list(data: &Path) -> Result<Listing, NodeError> {
 mod tests {
     use std::time::Duration;
 
-    use super::{PANIC_KINDS, PANICS_A_MINUTE, Repeats, WINDOW};
+    use super::{PANIC_CAUSES_MAX, PANIC_REPORTS_PER_MINUTE, PANIC_WINDOW, PanicLimiter};
     use ringfort_base::time;
 
     #[test]
-    fn the_same_again_is_counted_and_told_with_the_next_report() {
-        let mut repeats = Repeats::default();
+    fn repeated_panics_are_counted_in_the_next_report() {
+        let mut repeats = PanicLimiter::default();
         let now = time::mono();
-        for _ in 0..PANICS_A_MINUTE {
+        for _ in 0..PANIC_REPORTS_PER_MINUTE {
             assert_eq!(repeats.admit("a", now), Some(0));
         }
         assert_eq!(
@@ -536,19 +561,22 @@ mod tests {
             ],
             [None, None, Some(0)]
         );
-        assert_eq!(repeats.admit("a", now + WINDOW), Some(2));
+        assert_eq!(repeats.admit("a", now + PANIC_WINDOW), Some(2));
     }
 
     #[test]
     fn causes_without_end_take_no_memory_without_end() {
-        let mut repeats = Repeats::default();
+        let mut repeats = PanicLimiter::default();
         let now = time::mono();
         let reported = (0..10_000)
             .filter(|cause| repeats.admit(&cause.to_string(), now).is_some())
             .count();
-        assert_eq!((reported, repeats.0.len()), (PANIC_KINDS, PANIC_KINDS));
         assert_eq!(
-            repeats.admit("new", now + WINDOW + Duration::from_millis(1)),
+            (reported, repeats.0.len()),
+            (PANIC_CAUSES_MAX, PANIC_CAUSES_MAX)
+        );
+        assert_eq!(
+            repeats.admit("new", now + PANIC_WINDOW + Duration::from_millis(1)),
             Some(0)
         );
     }

@@ -27,17 +27,17 @@ pub mod losses;
 pub mod offline;
 pub mod repair;
 
-/// Damaged keys listed by name; further ones are only counted.
-const NAMED_MAX: usize = 100;
+/// At most this many damaged keys are listed by name. Further ones are only counted.
+const LISTED_KEYS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "CheckVerdict")]
 pub enum Verdict {
     Ok,
-    /// Works, but needs attention.
+    /// The checked part works, but needs attention.
     Warn,
-    /// Does not work.
+    /// The checked part does not work.
     Fail,
 }
 
@@ -86,14 +86,14 @@ pub struct DamagedKey {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Examination {
-    /// In the order in which they ran.
+    /// The checks, in the order in which they ran.
     pub checks: Vec<Check>,
-    /// Keys that answer `corrupt`.
+    /// The keys whose reads fail with `corrupt`.
     pub damaged: Vec<DamagedKey>,
 }
 
 impl Examination {
-    /// The worst verdict.
+    /// Returns the worst verdict of all checks.
     pub fn verdict(&self) -> Verdict {
         let has = |verdict| self.checks.iter().any(|check| check.verdict == verdict);
         if has(Verdict::Fail) {
@@ -107,35 +107,36 @@ impl Examination {
 }
 
 /// Counts and names damaged objects during a scan.
-struct Tally {
+struct DamageTally {
     objects: u64,
     damaged: u64,
-    named: Vec<DamagedKey>,
+    listed_keys: Vec<DamagedKey>,
     unreadable: Vec<String>,
 }
 
-impl Tally {
+impl DamageTally {
     fn new() -> Self {
         Self {
             objects: 0,
             damaged: 0,
-            named: Vec::new(),
+            listed_keys: Vec::new(),
             unreadable: Vec::new(),
         }
     }
 
-    fn object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
+    fn check_object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
         self.objects += 1;
-        let read = match IndexKey::parse(index_key) {
+        let result = match IndexKey::parse(index_key) {
             None => Err("it is filed under a partition that is not its own".to_owned()),
             Some(index_key) => Object::decode(&index_key, bytes)
                 .map(|_| ())
                 .map_err(|error| error.to_string()),
         };
-        if let Err(reason) = read {
+
+        if let Err(reason) = result {
             self.damaged += 1;
-            if self.named.len() < NAMED_MAX {
-                self.named.push(DamagedKey {
+            if self.listed_keys.len() < LISTED_KEYS_MAX {
+                self.listed_keys.push(DamagedKey {
                     bucket: bucket_name(state, index_key),
                     key: user_key(index_key),
                     reason,
@@ -144,21 +145,21 @@ impl Tally {
         }
     }
 
-    fn gaps(&mut self, state: &State, gaps: &[Gap]) {
+    fn add_gaps(&mut self, state: &State, gaps: &[Gap]) {
         self.unreadable
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // A damaged control state names no bucket.
+        // If the control state is damaged, no buckets are known, so the gaps cannot be named.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable.push("keys of unknown buckets".to_owned());
         }
     }
 
-    fn check(self) -> (Check, Vec<DamagedKey>) {
+    fn into_check(self) -> (Check, Vec<DamagedKey>) {
         let Self {
             objects,
             damaged,
-            named,
+            listed_keys,
             unreadable,
         } = self;
         let check = if !unreadable.is_empty() {
@@ -182,23 +183,29 @@ impl Tally {
         } else {
             Check::ok("objects", format!("{objects} objects read, all whole"))
         };
-        (check, named)
+        (check, listed_keys)
     }
 }
 
+/// Returns the name of the bucket of an index key, or `#NUMBER` if the name is unknown.
 fn bucket_name(state: &State, key: &[u8]) -> String {
     let number = key
         .get(1..5)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_be_bytes)
         .unwrap_or_default();
-    let named = state
+
+    match state
         .buckets
         .iter()
-        .find(|(_, bucket)| bucket.id == BucketId(number));
-    named.map_or_else(|| format!("#{number}"), |(name, _)| name.clone())
+        .find(|(_, bucket)| bucket.id == BucketId(number))
+    {
+        Some((name, _)) => name.clone(),
+        None => format!("#{number}"),
+    }
 }
 
+/// Returns the user's part of an index key, with unprintable bytes escaped.
 fn user_key(key: &[u8]) -> String {
     key.get(5..).unwrap_or_default().escape_ascii().to_string()
 }
@@ -227,27 +234,29 @@ impl Doctor {
 
     /// Reads and checks everything stored. Damage is part of the result, not an error.
     pub async fn examine(self: &Arc<Self>) -> Result<Examination, NodeError> {
-        let place = self.permits.long_job()?;
+        let permit = self.permits.long_job()?;
         let this = self.clone();
         worker::block("examining the store", move || {
-            let _place = place;
+            let _permit = permit;
             // An index that has failed is examined as it is.
-            let _behind = this.keys.wait_for_whole_index();
+            let _index_failed = this.keys.wait_for_whole_index();
+
             let state = this.control.state();
-            let mut tally = Tally::new();
-            tally.gaps(&state, &this.store.gaps().all());
+            let mut tally = DamageTally::new();
+            tally.add_gaps(&state, &this.store.gaps().all());
             for partition in PartitionId::all() {
-                let read = this.store.scan_raw(partition, &mut |place, bytes| {
-                    tally.object(&state, place, bytes);
+                let result = this.store.scan_raw(partition, &mut |index_key, bytes| {
+                    tally.check_object(&state, index_key, bytes);
                     ControlFlow::Continue(())
                 });
-                if let Err(error) = read {
+                if let Err(error) = result {
                     tally
                         .unreadable
                         .push(format!("partition {partition} from some key on ({error})"));
                 }
             }
-            let (objects, damaged) = tally.check();
+
+            let (objects, damaged) = tally.into_check();
             let alarms = this.alarms.local_alarms();
             let space = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
                 Some(alarm) => Check::fail("disk", alarm.text.clone()),
@@ -259,13 +268,14 @@ impl Doctor {
                     ),
                 ),
             };
-            let others = alarms.iter().filter(|alarm| alarm.code != Code::DiskFull);
+            let other_alarms = alarms.iter().filter(|alarm| alarm.code != Code::DiskFull);
+
             let mut checks = vec![
                 Check::ok("journal", "open and taking writes"),
                 space,
                 objects,
             ];
-            checks.extend(others.map(|alarm| Check::warn("alarm", alarm.text.clone())));
+            checks.extend(other_alarms.map(|alarm| Check::warn("alarm", alarm.text.clone())));
             Ok(Examination { checks, damaged })
         })
         .await

@@ -58,11 +58,11 @@ pub struct EventView {
 
 /// The events after a given one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Following {
+pub struct EventBatch {
     /// Whether events are missing, because they are no longer kept or the given id is from another
     /// node or run.
     pub missed: bool,
-    /// Oldest first.
+    /// The events, oldest first.
     pub events: Vec<EventView>,
     /// The id from which to continue.
     pub last: EventId,
@@ -75,6 +75,7 @@ impl Timeline {
         let name = &self.cluster.who.name;
         let text =
             format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
+
         let mut event = Event::of_node(Kind::ConfigReloaded, node, text);
         event.facts.action = Some(AuditAction::Change);
         self.record_events(vec![Event {
@@ -87,20 +88,21 @@ impl Timeline {
         if events.is_empty() {
             return;
         }
+
         let now = WallTime::now().rfc3339();
-        events
-            .iter()
-            .for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
+        for event in &events {
+            flight::note_event(format!("{now} {}", event.text).as_bytes());
+        }
         self.append_to_timeline(events);
     }
 
-    /// Signals each new event.
+    /// Returns a receiver that signals each new event.
     pub fn new_events(&self) -> watch::Receiver<u64> {
         self.last_seq.subscribe()
     }
 
-    /// The kept events after `id`, or all of them without an id.
-    pub fn events_after(&self, id: Option<EventId>) -> Following {
+    /// Returns the events in memory after `id`, or all of them without an id.
+    pub fn events_after(&self, id: Option<EventId>) -> EventBatch {
         let this_run = EventId {
             node: self.cluster.who.node,
             start: self.start_number(),
@@ -108,17 +110,17 @@ impl Timeline {
         };
         let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));
 
-        let kept = self.recent.lock();
-        let replay = kept.after(resume_from.map_or(0, |id| id.seq));
+        let recent = self.recent.lock();
+        let replay = recent.after(resume_from.map_or(0, |id| id.seq));
         let last = EventId {
-            seq: kept.last(),
+            seq: recent.last(),
             ..this_run
         };
         let events = replay
             .events
             .into_iter()
             .map(|numbered| {
-                view(
+                event_view(
                     EventId {
                         seq: numbered.seq,
                         ..this_run
@@ -127,21 +129,22 @@ impl Timeline {
                 )
             })
             .collect();
+
         // A first request cannot have missed anything.
-        Following {
+        EventBatch {
             missed: id.is_some() && (resume_from.is_none() || replay.missed),
             events,
             last,
         }
     }
 
-    /// How often this node has started, which identifies the current run.
+    /// Returns how often this node has started, which identifies the current run.
     pub(crate) fn start_number(&self) -> u64 {
         self.cluster.marks.read(|marks| marks.starts)
     }
 }
 
-fn view(id: EventId, numbered: NumberedEvent) -> EventView {
+fn event_view(id: EventId, numbered: NumberedEvent) -> EventView {
     let NumberedEvent {
         at_ms,
         event:

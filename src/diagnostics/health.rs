@@ -28,10 +28,10 @@ mod files;
 
 /// With at most this many requests between two disk checks, including probes and scrapes, the node
 /// is idle and frees the memory of an earlier burst.
-const RESTING_REQUESTS_MAX: u64 = 20;
-/// Disk checks after which an idle node frees memory again: half a minute.
-const RESTING_LOOKS: u64 = 60;
-/// The index writer may make no progress for this long before an alarm is raised: far above any
+const IDLE_REQUESTS_MAX: u64 = 20;
+/// An idle node frees memory again after this many disk checks, which take half a minute.
+const IDLE_CHECKS_PER_RELEASE: u64 = 60;
+/// An alarm is raised if the index writer makes no progress for this long, which is far above any
 /// compaction stall.
 const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
 /// At full speed about 30 MiB are written between two checks.
@@ -39,19 +39,20 @@ const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Notices when a burst of requests is over.
 #[derive(Default)]
-struct Rest {
-    seen: u64,
-    /// Checks since the node was last busy.
-    quiet: u64,
+struct IdleDetector {
+    last_requests_total: u64,
+    /// The number of checks since the node was last busy.
+    idle_checks: u64,
 }
 
-impl Rest {
-    /// Whether to return memory to the system, given the total of answered requests. True when the
-    /// node becomes idle and then periodically, because work for other nodes takes memory too.
-    fn is_due(&mut self, answered: u64) -> bool {
-        let busy = answered.saturating_sub(self.seen) > RESTING_REQUESTS_MAX;
-        (self.seen, self.quiet) = (answered, if busy { 0 } else { self.quiet + 1 });
-        self.quiet % RESTING_LOOKS == 1
+impl IdleDetector {
+    /// Returns whether to give memory back to the system. That is due when the node becomes idle
+    /// and then periodically, because work for other nodes takes memory too.
+    fn is_due(&mut self, requests_total: u64) -> bool {
+        let busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
+        self.last_requests_total = requests_total;
+        self.idle_checks = if busy { 0 } else { self.idle_checks + 1 };
+        self.idle_checks % IDLE_CHECKS_PER_RELEASE == 1
     }
 }
 
@@ -64,7 +65,7 @@ pub struct DiskMonitor {
     roots: Roots,
     files: Mutex<Files>,
     cluster: Arc<Cluster>,
-    /// Until when the disk counts as stalled, by the steady clock.
+    /// The time on the steady clock until which the disk counts as stalled.
     stalled_until_ms: AtomicU64,
 }
 
@@ -83,14 +84,16 @@ impl DiskMonitor {
     }
 
     pub fn check_disk(&self) -> std::io::Result<()> {
-        self.look_at_roots();
+        self.check_roots();
         let space = space::measure(self.disk.dir())?;
         let disk_full = space.is_short(self.disk.reserve());
         self.store
             .progress()
             .suspend_checkpoints(!space.has_files_for_checkpoint());
         self.store.set_short_of_space(disk_full);
+
         let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
+
         let mut health = self.disk.health.write();
         if disk_full != health.disk_full {
             let free = space.free;
@@ -98,6 +101,7 @@ impl DiskMonitor {
             let files = space.files.map(|files| files.free);
             tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
         }
+
         *health = Health {
             space: Some(space),
             disk_full,
@@ -107,11 +111,13 @@ impl DiskMonitor {
         Ok(())
     }
 
-    fn look_at_roots(&self) {
+    /// Checks that the node's directories are still in place.
+    fn check_roots(&self) {
         let gone = self
             .roots
             .gone(self.disk.dir())
-            .map(|place| place.display().to_string());
+            .map(|path| path.display().to_string());
+
         let mut health = self.disk.health.write();
         if gone != health.gone {
             tracing::error!(
@@ -125,31 +131,33 @@ impl DiskMonitor {
 
     /// Runs as long as the process does. It ends the process if the index is stuck or broken.
     pub async fn run(self: Arc<Self>) {
-        let mut every = Ticks::every(DISK_CHECK_EVERY);
-        let mut rest = Rest::default();
+        let mut ticks = Ticks::every(DISK_CHECK_EVERY);
+        let mut idle = IdleDetector::default();
         loop {
-            every.tick().await;
-            if rest.is_due(self.telemetry.requests_total()) {
-                let _only_later = worker::block("giving memory back", || {
+            ticks.tick().await;
+            if idle.is_due(self.telemetry.requests_total()) {
+                let _best_effort = worker::block("giving memory back", || {
                     allocator::give_back();
                     Ok(())
                 })
                 .await;
             }
+
             if let Err(error) = self.check_disk() {
                 tracing::error!(%error, "free space cannot be seen");
             }
             self.publish_fitness();
             self.check_files().await;
-            self.look_at_index();
+            self.check_index();
         }
     }
 
+    /// Marks this node as impaired while its disk is stalled or refuses writes.
     fn publish_fitness(&self) {
         /// A write that takes longer has stalled.
         const STALL: Duration = Duration::from_millis(1500);
-        /// Keeps work from moving back between two slow writes.
-        const STALL_REMEMBERED: Duration = Duration::from_secs(10);
+        /// A stall counts for this long, so that work does not move back between two slow writes.
+        const STALL_HOLD_TIME: Duration = Duration::from_secs(10);
 
         let now = SteadyTime::now();
         let began_ms = self
@@ -160,7 +168,7 @@ impl DiskMonitor {
             .load(Ordering::Relaxed);
         if began_ms > 0 && now > SteadyTime::from_millis(began_ms) + STALL {
             self.stalled_until_ms
-                .store((now + STALL_REMEMBERED).as_millis(), Ordering::Relaxed);
+                .store((now + STALL_HOLD_TIME).as_millis(), Ordering::Relaxed);
         }
 
         let is_stalled = now
@@ -172,19 +180,22 @@ impl DiskMonitor {
         );
     }
 
-    fn look_at_index(&self) {
+    /// Ends the process if the index has failed or is stuck, so that it restarts.
+    fn check_index(&self) {
         let progress = self.store.progress();
         let index = self.disk.dir().join("index");
+
         if let Some(failure) = progress.failure() {
             let mut health = self.disk.health.write();
             health.index_lacked_room |= failure.full || health.disk_full;
             let lacked_room = health.index_lacked_room;
             // A restart does not help until there is room.
-            let room = health
+            let has_room = health
                 .space
                 .is_some_and(|space| !space.is_short(self.disk.reserve()));
             drop(health);
-            if room && !self.stopping.has_begun() {
+
+            if has_room && !self.stopping.has_begun() {
                 if lacked_room {
                     // The tables are intact and the journal has the rest. So the next start need
                     // not check them.

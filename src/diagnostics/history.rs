@@ -16,7 +16,7 @@ use ringfort_runtime::worker;
 
 /// A history that can be saved in a [`HistoryFile`].
 pub(crate) trait Stored: Default + Send + 'static {
-    /// `None` while there is nothing to save.
+    /// Returns `None` while there is nothing to save.
     fn to_bytes(&self) -> Option<Vec<u8>>;
 
     fn from_bytes(bytes: &[u8]) -> Option<Self>;
@@ -25,7 +25,7 @@ pub(crate) trait Stored: Default + Send + 'static {
 pub(crate) struct HistoryFile<T> {
     path: PathBuf,
     history: Mutex<T>,
-    /// Held during a save.
+    /// This lock is held during a save, so that saves do not overlap.
     saving: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -33,9 +33,9 @@ impl<T: Stored> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
     pub(crate) fn open(data: &Path, name: &str) -> Arc<Self> {
         let path = data.join(blackbox::DIR).join(name);
-        let history = match fs::read(&path)
-            .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()))
-        {
+        let loaded = fs::read(&path)
+            .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
+        let history = match loaded {
             Ok(history) => history,
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => {
@@ -43,6 +43,7 @@ impl<T: Stored> HistoryFile<T> {
                 T::default()
             }
         };
+
         Arc::new(Self {
             path,
             history: Mutex::new(history),
@@ -60,6 +61,7 @@ impl<T: Stored> HistoryFile<T> {
         let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else {
             return false;
         };
+
         let this = Arc::clone(self);
         worker::spawn("saving a history", async move {
             this.write().await;

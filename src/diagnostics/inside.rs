@@ -33,8 +33,8 @@ use ringfort_runtime::{Runtime, procfs, worker};
 
 /// The limit for a node's report. A few hundred tasks and configuration keys take 40 KiB.
 const INSIDE_BYTES_MAX: usize = 1024 * 1024;
-/// Files of each kind that a report examines. Beyond this the figure is too low, but the scan stays
-/// short.
+/// A report examines at most this many files of each kind. Beyond this the figure is too low, but
+/// the scan stays short.
 const INSIDE_FILES_MAX: usize = 20_000;
 
 /// The internal state of a node.
@@ -46,17 +46,17 @@ pub struct Inside {
     #[schemars(transform = schema::time)]
     pub at: String,
     pub process: ProcessView,
-    /// The seconds that `busy_percent` of the tasks covers. 0 just after the start.
+    /// The number of seconds that `busy_percent` of the tasks covers. It is 0 just after the start.
     pub window_s: u64,
-    /// Busiest first.
+    /// The threads, busiest first.
     pub threads: Vec<ThreadView>,
-    /// Busiest first.
+    /// The internal tasks, busiest first.
     pub tasks: Vec<TaskView>,
     /// The clients with the most value requests in the last minute. Empty if there were few
     /// requests in all.
     #[serde(default)]
     pub askers: Vec<ClientView>,
-    /// Its view of the other nodes.
+    /// This node's view of the other nodes.
     #[serde(default)]
     pub peers: Vec<PeerView>,
     pub disk: DiskView,
@@ -64,14 +64,14 @@ pub struct Inside {
     pub config: Vec<ConfigLine>,
 }
 
-/// A figure that the kernel does not provide is null.
+/// The node's worker process. A figure that the kernel does not provide is null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProcessView {
     pub pid: u32,
-    /// The process that started it and restarts it.
+    /// The id of the process that started this one and restarts it.
     pub supervisor_pid: Option<u32>,
     pub uptime_s: u64,
-    /// Resident bytes.
+    /// The resident memory in bytes.
     pub memory: Option<u64>,
     /// The peak of `memory`.
     pub memory_peak: Option<u64>,
@@ -84,15 +84,15 @@ pub struct ProcessView {
     pub open_files_max: u64,
     /// How many of the open files are sockets.
     pub sockets: u64,
-    /// Percent of one processor that its service or container may use.
+    /// The percentage of one processor that the node's service or container may use.
     #[serde(default)]
     pub cpu_limit_percent: Option<u64>,
-    /// Percent of the last seconds for which its timers ran late.
+    /// The percentage of the last seconds for which the node's timers ran late.
     #[serde(default)]
     pub late_percent: Option<u64>,
 }
 
-/// Threads of one name.
+/// All threads that have the same name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ThreadView {
     /// The threads of the runtime share one name.
@@ -104,7 +104,7 @@ pub struct ThreadView {
     pub cpu_ms: u64,
 }
 
-/// Tasks of one name.
+/// All internal tasks that have the same name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskView {
     pub name: String,
@@ -115,16 +115,16 @@ pub struct TaskView {
     pub running: u64,
     pub begun: u64,
     pub failed: u64,
-    /// Restarts.
+    /// How often these tasks were restarted.
     pub begun_again: u64,
     /// When a kept or vital task started.
     pub since: Option<String>,
-    /// When the last one failed.
+    /// When one of these tasks last failed.
     pub failed_at: Option<String>,
     pub failure: Option<String>,
-    /// Milliseconds that they kept threads busy.
+    /// The total time for which these tasks kept threads busy.
     pub busy_ms: u64,
-    /// Percent of one processor in the window.
+    /// The percentage of one processor that these tasks used during `window_s`.
     pub busy_percent: f64,
     /// The longest poll, during which no other task could use its thread.
     pub longest_ms: f64,
@@ -133,11 +133,11 @@ pub struct TaskView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DiskView {
     pub path: String,
-    /// Bytes.
+    /// The free space in bytes.
     pub free: Option<u64>,
-    /// Bytes.
+    /// The size of the file system in bytes.
     pub total: Option<u64>,
-    /// Bytes in each part of the directory.
+    /// The name and the size in bytes of each part of the directory.
     pub parts: Vec<(String, u64)>,
 }
 
@@ -151,17 +151,17 @@ pub struct ConfigLine {
     pub pending: Option<String>,
 }
 
-/// Parts of the data directory whose sizes are reported.
-const PARTS: [&str; 6] = [
+/// The sizes of these subdirectories are reported.
+const DATA_DIRECTORY_PARTS: [&str; 6] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles",
 ];
 
 #[derive(Clone)]
-struct Cached {
+struct CachedReport {
     at: Instant,
     inside: Option<Arc<Inside>>,
-    why: Option<&'static str>,
-    is_asked: bool,
+    error: Option<&'static str>,
+    is_refreshing: bool,
 }
 
 /// Reports the internals of any node.
@@ -173,7 +173,7 @@ pub struct Introspection {
     membership: Arc<Membership>,
     clients: Arc<ClientCounter>,
     /// The last report of each node, for live pages.
-    cache: Mutex<BTreeMap<NodeId, Cached>>,
+    cache: Mutex<BTreeMap<NodeId, CachedReport>>,
 }
 
 impl Introspection {
@@ -193,90 +193,100 @@ impl Introspection {
         }
     }
 
-    pub async fn inside_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
-        let DiagnosisResponse::Inside(Blob(found)) = self
+    pub async fn report_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
+        let DiagnosisResponse::Inside(Blob(json)) = self
             .cluster
-            .diagnose_one(node, &DiagnosisRequest::Inside, self.answer_inside())
+            .diagnose_one(
+                node,
+                &DiagnosisRequest::Inside,
+                self.handle_report_request(),
+            )
             .await?
         else {
             return Err("it does not say so; it may be of another release");
         };
-        if found.len() > INSIDE_BYTES_MAX {
+
+        if json.len() > INSIDE_BYTES_MAX {
             return Err("it says more than there is to say");
         }
         let inside =
-            serde_json::from_slice(&found).map_err(|_not_ours| "its answer is not understood")?;
+            serde_json::from_slice(&json).map_err(|_invalid| "its answer is not understood")?;
         Ok(Arc::new(inside))
     }
 
-    /// Returns the cached report at once, and refreshes it in the background if it is old. For live
-    /// pages.
-    pub fn inside_lately(
+    /// Returns the cached report and the error of the last refresh at once, so that a live page
+    /// never waits. It refreshes an old report in the background.
+    pub fn cached_report(
         self: &Arc<Self>,
         node: NodeId,
     ) -> (Option<Arc<Inside>>, Option<&'static str>) {
-        let mut seen = self.cache.lock();
+        let mut cache = self.cache.lock();
         // Forget nodes that are no longer members.
         let state = self.control.state();
-        seen.retain(|node, _| state.members.contains_key(node));
+        cache.retain(|node, _| state.members.contains_key(node));
         if !state.members.contains_key(&node) {
             return (None, Some("there is no such machine"));
         }
+
         let now = time::mono();
-        let known = seen.entry(node).or_insert(Cached {
+        let cached = cache.entry(node).or_insert(CachedReport {
             at: now,
             inside: None,
-            why: None,
-            is_asked: false,
+            error: None,
+            is_refreshing: false,
         });
-        let is_fresh = known.inside.is_some() && now.duration_since(known.at) < INSIDE_FRESH;
-        if !is_fresh && !known.is_asked {
-            known.is_asked = true;
-            worker::spawn("looking inside", self.clone().look_again(node));
+
+        let is_fresh = cached.inside.is_some() && now.duration_since(cached.at) < INSIDE_FRESH;
+        if !is_fresh && !cached.is_refreshing {
+            cached.is_refreshing = true;
+            worker::spawn("looking inside", self.clone().refresh(node));
         }
-        (known.inside.clone(), known.why)
+        (cached.inside.clone(), cached.error)
     }
 
-    async fn look_again(self: Arc<Self>, node: NodeId) {
-        let looked = self.inside_of(node).await;
-        self.note_inside(node, &looked);
+    async fn refresh(self: Arc<Self>, node: NodeId) {
+        let result = self.report_of(node).await;
+        self.cache_report(node, &result);
     }
 
     /// Caches a report for live pages.
-    pub fn note_inside(&self, node: NodeId, looked: &Result<Arc<Inside>, &'static str>) {
-        let mut seen = self.cache.lock();
-        let before = seen.remove(&node).and_then(|seen| seen.inside);
-        let (inside, why) = match looked {
+    pub fn cache_report(&self, node: NodeId, result: &Result<Arc<Inside>, &'static str>) {
+        let mut cache = self.cache.lock();
+        let before = cache.remove(&node).and_then(|cached| cached.inside);
+        let (inside, error) = match result {
             Ok(inside) => (Some(Arc::clone(inside)), None),
             // Keep the last report of a node that has stopped answering.
-            Err(why) => (before, Some(*why)),
+            Err(error) => (before, Some(*error)),
         };
-        seen.insert(
+
+        cache.insert(
             node,
-            Cached {
+            CachedReport {
                 at: time::mono(),
                 inside,
-                why,
-                is_asked: false,
+                error,
+                is_refreshing: false,
             },
         );
     }
 
-    /// This node's report, as a response.
-    pub async fn answer_inside(self: &Arc<Self>) -> DiagnosisResponse {
+    /// Responds with this node's report.
+    pub async fn handle_report_request(self: &Arc<Self>) -> DiagnosisResponse {
         let this = self.clone();
-        let looked = worker::block("looking inside itself", move || Ok(this.look_inside())).await;
-        let json = looked
-            .ok()
-            .and_then(|inside| serde_json::to_vec(&inside).ok());
-        json.map_or(DiagnosisResponse::Nothing, |json| {
+        let report = worker::block("looking inside itself", move || Ok(this.build_report())).await;
+
+        if let Ok(inside) = report
+            && let Ok(json) = serde_json::to_vec(&inside)
+        {
             DiagnosisResponse::Inside(Blob(json.into()))
-        })
+        } else {
+            DiagnosisResponse::Nothing
+        }
     }
 
-    fn look_inside(&self) -> Inside {
+    fn build_report(&self) -> Inside {
         let who = &self.cluster.who;
-        let (tasks, window) = tasks();
+        let (tasks, window) = task_views();
         let settings = self.configuration.now();
         let config = settings.config.iter().map(|entry| ConfigLine {
             key: entry.key.to_owned(),
@@ -284,28 +294,29 @@ impl Introspection {
             source: entry.source.clone(),
             pending: entry.pending.clone(),
         });
+
         Inside {
             node: who.node.0,
             name: who.name.clone(),
             release: release::own().to_owned(),
             at: WallTime::now().rfc3339(),
-            process: process(self.cluster.started, self.membership.lateness().0),
+            process: process_view(self.cluster.started, self.membership.lateness().0),
             window_s: window.as_secs(),
             threads: threads(),
             tasks,
             askers: self.clients.busiest_clients(),
-            peers: self.peers_inside(),
-            disk: self.disk_inside(),
+            peers: self.peer_views(),
+            disk: self.disk_view(),
             config: config.collect(),
         }
     }
 
-    fn disk_inside(&self) -> DiskView {
+    fn disk_view(&self) -> DiskView {
         let dir = self.disk.dir();
         let space = self.disk.space();
-        let parts = PARTS
+        let parts = DATA_DIRECTORY_PARTS
             .iter()
-            .map(|part| ((*part).to_owned(), size_of(&dir.join(part))));
+            .map(|part| ((*part).to_owned(), directory_bytes(&dir.join(part))));
         DiskView {
             path: dir.display().to_string(),
             free: space.map(|space| space.free),
@@ -315,11 +326,11 @@ impl Introspection {
     }
 }
 
-fn process(started: Instant, late_percent: u64) -> ProcessView {
+fn process_view(started: Instant, late_percent: u64) -> ProcessView {
     let pid = std::process::id();
     let group = cgroup::Group::own();
     let memory = procfs::memory(pid, group.as_ref());
-    let (open, sockets) = files();
+    let (open, sockets) = count_open_files();
     ProcessView {
         pid,
         supervisor_pid: rustix::process::getppid()
@@ -338,35 +349,40 @@ fn process(started: Instant, late_percent: u64) -> ProcessView {
 }
 
 /// Counts open files and the sockets among them, up to [`INSIDE_FILES_MAX`].
-fn files() -> (u64, u64) {
+fn count_open_files() -> (u64, u64) {
     let Ok(files) = fs::read_dir("/proc/self/fd") else {
         return (0, 0);
     };
-    let mut count = (0, 0);
+
+    let (mut open, mut sockets) = (0, 0);
     for file in files.flatten().take(INSIDE_FILES_MAX) {
-        count.0 += 1;
-        let is_socket = fs::read_link(file.path())
-            .is_ok_and(|to| to.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
-        count.1 += u64::from(is_socket);
+        open += 1;
+        let is_socket = fs::read_link(file.path()).is_ok_and(|target| {
+            target
+                .as_os_str()
+                .as_encoded_bytes()
+                .starts_with(b"socket:")
+        });
+        sockets += u64::from(is_socket);
     }
-    count
+    (open, sockets)
 }
 
-/// Bytes of the files under a directory, for up to [`INSIDE_FILES_MAX`] entries.
-fn size_of(dir: &Path) -> u64 {
-    let mut open = vec![dir.to_owned()];
+/// Returns the size of the files under a directory, for up to [`INSIDE_FILES_MAX`] entries.
+fn directory_bytes(dir: &Path) -> u64 {
+    let mut pending = vec![dir.to_owned()];
     let mut bytes = 0_u64;
-    let mut seen = 0;
-    while let Some(dir) = open.pop() {
+    let mut visited = 0;
+    while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            seen += 1;
-            if seen > INSIDE_FILES_MAX {
+            visited += 1;
+            if visited > INSIDE_FILES_MAX {
                 return bytes;
             }
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => open.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
                 Ok(metadata) => bytes += metadata.len(),
-                // It was removed meanwhile.
+                // The entry was removed during the scan.
                 Err(_) => {}
             }
         }
@@ -374,29 +390,32 @@ fn size_of(dir: &Path) -> u64 {
     bytes
 }
 
-fn tasks() -> (Vec<TaskView>, Duration) {
-    let looked = tasks::look();
+/// Returns the tasks, busiest first, and the period that their `busy_percent` covers.
+fn task_views() -> (Vec<TaskView>, Duration) {
+    let all_stats = tasks::look();
     let before = tasks::window();
+
     let now = time::mono();
     let window = before.as_ref().map_or(Duration::ZERO, |before| {
         now.saturating_duration_since(before.at)
     });
-    let busy_since = |looked: &TaskStats| {
+    let busy_since = |stats: &TaskStats| {
         let before = before
             .as_ref()
-            .and_then(|before| before.busy.get(looked.name))
+            .and_then(|before| before.busy.get(stats.name))
             .copied()
             .unwrap_or_default();
-        looked.busy.saturating_sub(before)
+        stats.busy.saturating_sub(before)
     };
-    let mut tasks: Vec<TaskView> = looked
+
+    let mut tasks: Vec<TaskView> = all_stats
         .iter()
-        .map(|looked| {
-            let percent =
-                busy_since(looked).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
-            task(looked, if window.is_zero() { 0.0 } else { percent })
+        .map(|stats| {
+            let percent = busy_since(stats).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
+            task_view(stats, if window.is_zero() { 0.0 } else { percent })
         })
         .collect();
+
     sort::by(&mut tasks, |one, other| {
         other
             .busy_percent
@@ -406,25 +425,25 @@ fn tasks() -> (Vec<TaskView>, Duration) {
     (tasks, window)
 }
 
-fn task(looked: &TaskStats, busy_percent: f64) -> TaskView {
-    let failure = looked.failure.as_ref();
+fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
+    let failure = stats.failure.as_ref();
     TaskView {
-        name: looked.name.to_owned(),
-        kind: looked.kind.name().to_owned(),
-        running: looked.running as u64,
-        begun: looked.begun,
-        failed: looked.failed,
-        begun_again: looked.begun_again,
-        since: (looked.since > WallTime::ZERO).then(|| looked.since.rfc3339()),
+        name: stats.name.to_owned(),
+        kind: stats.kind.name().to_owned(),
+        running: stats.running as u64,
+        begun: stats.begun,
+        failed: stats.failed,
+        begun_again: stats.begun_again,
+        since: (stats.since > WallTime::ZERO).then(|| stats.since.rfc3339()),
         failed_at: failure.map(|failure| failure.at.rfc3339()),
         failure: failure.map(|failure| failure.why.clone()),
-        busy_ms: time::millis(looked.busy),
+        busy_ms: time::millis(stats.busy),
         busy_percent: (busy_percent * 100.0).round() / 100.0,
-        longest_ms: (looked.longest.as_secs_f64() * 100_000.0).round() / 100.0,
+        longest_ms: (stats.longest.as_secs_f64() * 100_000.0).round() / 100.0,
     }
 }
 
-// Values of `ThreadView::state`.
+// These are values of `ThreadView::state`.
 const RUNNING: &str = "running";
 const DISK_WAIT: &str = "waits for a disk";
 const SLEEPING: &str = "sleeping";
@@ -438,26 +457,29 @@ fn threads() -> Vec<ThreadView> {
         .take(INSIDE_FILES_MAX)
     {
         let stat = cgroup::read(thread.path().join("stat"));
-        let Some((name, state, cpu_ms)) = thread_of(&stat) else {
+        let Some((name, state, cpu_ms)) = parse_thread_stat(&stat) else {
             continue;
         };
-        let fresh = ThreadView {
+
+        let empty = ThreadView {
             name: name.clone(),
             count: 0,
             state: String::new(),
             cpu_ms: 0,
         };
-        let known = threads.entry(name).or_insert(fresh);
-        known.count += 1;
-        known.cpu_ms += cpu_ms;
+        let view = threads.entry(name).or_insert(empty);
+        view.count += 1;
+        view.cpu_ms += cpu_ms;
+
         // Report the most active state among threads of one name.
-        if known.state.is_empty()
+        if view.state.is_empty()
             || state == RUNNING
-            || (state == DISK_WAIT && known.state == SLEEPING)
+            || (state == DISK_WAIT && view.state == SLEEPING)
         {
-            known.state = state.to_owned();
+            view.state = state.to_owned();
         }
     }
+
     let mut threads: Vec<_> = threads.into_values().collect();
     sort::by(&mut threads, |one, other| {
         other
@@ -468,22 +490,24 @@ fn threads() -> Vec<ThreadView> {
     threads
 }
 
-/// Name, state and processor milliseconds, from a thread's `stat`.
-fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
+/// Parses a thread's `stat` file into its name, its state and its processor time in milliseconds.
+fn parse_thread_stat(stat: &str) -> Option<(String, &'static str, u64)> {
     /// The kernel counts in hundredths of a second however it is built: `USER_HZ` is part of its
     /// interface.
     const TICK_MS: u64 = 10;
+
     let (front, rest) = stat.rsplit_once(')')?;
     let name = front.split_once('(')?.1.to_owned();
-    let words: Vec<&str> = rest.split_whitespace().collect();
-    let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
-    let state = match *words.first()? {
+    let fields: Vec<&str> = rest.split_whitespace().collect();
+    let number = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
+
+    let state = match *fields.first()? {
         "R" => RUNNING,
         "D" => DISK_WAIT,
         "T" | "t" => "stopped",
         _ => SLEEPING,
     };
-    // Fields 14 and 15 of the line; the state is the third.
+    // User and system time are fields 14 and 15 of the line, and `fields` starts at field 3.
     Some((
         name,
         state,
@@ -493,31 +517,33 @@ fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{files, size_of, thread_of, threads};
+    use super::{count_open_files, directory_bytes, parse_thread_stat, threads};
 
     #[test]
     fn a_thread_is_read_whatever_its_name_is() {
         let stat = "17 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 41 2 0 0 20 0 1 0 100";
         assert_eq!(
-            thread_of(stat),
+            parse_thread_stat(stat),
             Some(("a (b) c".to_owned(), "sleeping", 430))
         );
         assert_eq!(
-            thread_of("17 (x) D 1 2 3 4 5 6 7 8 9 10 0 0 0").unwrap().1,
+            parse_thread_stat("17 (x) D 1 2 3 4 5 6 7 8 9 10 0 0 0")
+                .unwrap()
+                .1,
             "waits for a disk"
         );
         assert!(
-            thread_of("").is_none()
-                && thread_of("17 (x").is_none()
-                && thread_of("17 (x) R 1").is_none()
+            parse_thread_stat("").is_none()
+                && parse_thread_stat("17 (x").is_none()
+                && parse_thread_stat("17 (x) R 1").is_none()
         );
     }
 
     #[test]
     fn this_process_is_seen() {
-        let (open, sockets) = files();
+        let (open, sockets) = count_open_files();
         let held = std::os::unix::net::UnixStream::pair().unwrap();
-        let (more_open, more_sockets) = files();
+        let (more_open, more_sockets) = count_open_files();
         drop(held);
         assert!(
             open >= 3 && more_open >= 2 && more_sockets >= 2,
@@ -541,7 +567,10 @@ mod tests {
         std::fs::write(dir.path().join("a"), [0; 100]).unwrap();
         std::fs::write(dir.path().join("below/b"), [0; 11]).unwrap();
         assert_eq!(
-            (size_of(dir.path()), size_of(&dir.path().join("none"))),
+            (
+                directory_bytes(dir.path()),
+                directory_bytes(&dir.path().join("none"))
+            ),
             (111, 0)
         );
     }

@@ -38,10 +38,10 @@ pub mod layer;
 pub mod merged;
 mod stderr;
 
-/// Bytes of one node's log: a million lines, which last months on an idle node and a day on one in
-/// trouble.
+/// One node's log takes at most this many bytes. That is a million lines, which last months on an
+/// idle node and a day on one in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// Queued lines: one second of several floods.
+/// The queue holds enough lines for one second of several floods.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels
@@ -49,15 +49,16 @@ const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LOG_TICK: Duration = Duration::from_millis(500);
 /// How often the log is synced while lines arrive. A power cut loses at most this much.
 const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
-/// Levels that may be changed at a time.
+/// At most this many levels may be changed at a time.
 const LOG_LEVELS_MAX: usize = 32;
-/// The longest time for a changed level: enough to wait overnight for a problem.
+/// A level may be changed for at most this long, which is enough to wait overnight for a problem.
 const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Precedes every filter, so that a filter that names these crates wins. `h2` warns once per bad
-/// frame from a client, so anyone who can connect could fill the disk. `openraft` logs every step,
-/// and logs a silent node as an error. `control` reports what matters of that.
-const QUIET: &str = "h2=error,openraft=off";
+/// These directives precede every filter, so that a filter that names these crates wins. `h2` warns
+/// once per bad frame from a client, so anyone who can connect could fill the disk. `openraft` logs
+/// every step, and logs a silent node as an error. The crate `control` logs the important parts
+/// itself.
+const DEFAULT_DIRECTIVES: &str = "h2=error,openraft=off";
 
 /// The target of the log's messages about itself.
 const TARGET: &str = "ringfort::log";
@@ -67,7 +68,7 @@ pub const LOG_DIR: &str = "log";
 
 /// How standard error is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Style {
+enum StderrStyle {
     Terminal,
     /// systemd adds the time, and reads the priority.
     Journal,
@@ -76,11 +77,11 @@ enum Style {
 
 /// A temporary change of a log level.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Raised {
+pub struct TemporaryLevel {
     pub target: String,
     /// The least important level that is logged.
     pub level: Level,
-    /// Milliseconds since 1970.
+    /// When the change ends, in milliseconds since 1970.
     pub until_ms: u64,
 }
 
@@ -88,9 +89,8 @@ pub struct Raised {
 pub enum LevelError {
     #[error("`{target}` is not a part of the program: write it as ringfort::store, or h2")]
     Target { target: String },
-    /// The duration is out of range.
     #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_FOR_MAX.as_secs() / 3600)]
-    For,
+    InvalidDuration,
     #[error(
         "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or set one of those anew"
     )]
@@ -99,7 +99,7 @@ pub enum LevelError {
 
 /// Lines that wait for the disk.
 #[derive(Default)]
-struct Queue {
+struct RecordQueue {
     records: VecDeque<Record>,
     bytes: usize,
     /// Lines dropped for lack of room since the writer last emptied the queue.
@@ -108,24 +108,24 @@ struct Queue {
 }
 
 struct Inner {
-    last: AtomicU64,
-    queue: Mutex<Queue>,
+    last_stamp: AtomicU64,
+    queue: Mutex<RecordQueue>,
     filled: Condvar,
-    flood: Mutex<Flood<Site>>,
+    flood: Mutex<Flood<CallSite>>,
     /// Total lines that did not reach the log.
     lost: AtomicU64,
-    shown: Mutex<StderrWriter>,
+    stderr: Mutex<StderrWriter>,
     /// Lines that standard error did not accept.
     unshown: AtomicU64,
     written: watch::Sender<u64>,
-    filter: Mutex<Filtering>,
-    style: Style,
+    filter: Mutex<FilterState>,
+    style: StderrStyle,
     log: OnceLock<LogFile>,
 }
 
-struct Filtering {
+struct FilterState {
     base: String,
-    raised: Vec<Raised>,
+    raised: Vec<TemporaryLevel>,
     handle: Option<reload::Handle<EnvFilter, Registry>>,
 }
 
@@ -136,29 +136,29 @@ struct LogFile {
 
 /// A call site that logs.
 #[derive(Debug, Clone, Copy)]
-struct Site(&'static Metadata<'static>);
+struct CallSite(&'static Metadata<'static>);
 
-impl Site {
+impl CallSite {
     fn address(&self) -> usize {
         std::ptr::from_ref(self.0).addr()
     }
 }
 
-impl PartialEq for Site {
+impl PartialEq for CallSite {
     fn eq(&self, other: &Self) -> bool {
         self.address() == other.address()
     }
 }
 
-impl Eq for Site {}
+impl Eq for CallSite {}
 
-impl PartialOrd for Site {
+impl PartialOrd for CallSite {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Site {
+impl Ord for CallSite {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.address().cmp(&other.address())
     }
@@ -174,7 +174,7 @@ impl LogClock for Logs {
     }
 
     fn observe(&self, stamp: u64) {
-        Self::hear(self, Stamp(stamp));
+        Self::observe_stamp(self, Stamp(stamp));
     }
 }
 
@@ -202,40 +202,44 @@ pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
-/// The last stamp for a search without an end. It excludes lines written while a clock was ahead,
-/// unless the search begins there. `box_end` is the last stamp in the black box of another node,
-/// whose clock may have been ahead until it ended.
+/// Returns the last stamp for a search without an end. It excludes lines written while a clock was
+/// ahead, unless the search begins there. `box_end` is the last stamp in the black box of another
+/// node, whose clock may have been ahead until it ended.
 pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_ms(
         WallTime::now()
             .as_millis()
             .max(box_end.map_or(0, Stamp::ms)),
     );
-    latest_ms
-        .filter(|latest_ms| since_ms <= *latest_ms)
-        .map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
+
+    match latest_ms {
+        Some(latest_ms) if since_ms <= latest_ms => Stamp::end_of_ms(latest_ms).0,
+        Some(_) | None => u64::MAX,
+    }
 }
 
 impl Logs {
-    /// The log receives nothing until [`Self::listen`], and writes no file until [`Self::keep`].
+    /// Creates a log that receives nothing until [`Self::listen`], and writes no file until
+    /// [`Self::keep`].
     pub fn new() -> Self {
         let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
-            (true, _) => Style::Terminal,
-            (false, true) => Style::Journal,
-            (false, false) => Style::Plain,
+            (true, _) => StderrStyle::Terminal,
+            (false, true) => StderrStyle::Journal,
+            (false, false) => StderrStyle::Plain,
         };
-        let filter = Filtering {
+        let filter = FilterState {
             base: "info".to_owned(),
             raised: Vec::new(),
             handle: None,
         };
+
         Self(Arc::new(Inner {
-            last: AtomicU64::new(0),
+            last_stamp: AtomicU64::new(0),
             queue: Mutex::default(),
             filled: Condvar::new(),
             flood: Mutex::default(),
             lost: AtomicU64::new(0),
-            shown: Mutex::new(StderrWriter::new()),
+            stderr: Mutex::new(StderrWriter::new()),
             unshown: AtomicU64::new(0),
             written: watch::Sender::new(0),
             filter: Mutex::new(filter),
@@ -246,75 +250,84 @@ impl Logs {
 
     /// Installs this log as the global subscriber, with `filter`.
     pub fn listen(&self, filter: &str) {
-        let (env, handle) = reload::Layer::new(parse(QUIET, filter, &[]));
+        let (env, handle) = reload::Layer::new(build_filter(DEFAULT_DIRECTIVES, filter, &[]));
         let subscriber = Registry::default()
             .with(env)
             .with(layer::Layer::new(self.clone()));
         // Only a second call fails.
         let _already_set = tracing::subscriber::set_global_default(subscriber);
-        let mut filtering = self.0.filter.lock();
-        filter.clone_into(&mut filtering.base);
-        filtering.handle = Some(handle);
+
+        let mut filter_state = self.0.filter.lock();
+        filter.clone_into(&mut filter_state.base);
+        filter_state.handle = Some(handle);
     }
 
     /// Replaces the filter. Temporary levels stay in force.
     pub fn set_filter(&self, filter: &str) {
-        let mut filtering = self.0.filter.lock();
-        filter.clone_into(&mut filtering.base);
-        filtering.apply();
+        let mut filter_state = self.0.filter.lock();
+        filter.clone_into(&mut filter_state.base);
+        filter_state.apply();
     }
 
     /// Changes the level of a target for a time.
-    pub fn raise(&self, target: &str, level: Level, for_ms: u64) -> Result<Raised, LevelError> {
+    pub fn raise(
+        &self,
+        target: &str,
+        level: Level,
+        for_ms: u64,
+    ) -> Result<TemporaryLevel, LevelError> {
         check_level(target, for_ms)?;
+
         let until = WallTime::now() + Duration::from_millis(for_ms);
-        let raised = Raised {
+        let raised = TemporaryLevel {
             target: target.to_owned(),
             level,
             until_ms: until.as_millis(),
         };
-        let mut filtering = self.0.filter.lock();
-        filtering.raised.retain(|before| before.target != target);
-        if filtering.raised.len() >= LOG_LEVELS_MAX {
+
+        let mut filter_state = self.0.filter.lock();
+        filter_state.raised.retain(|before| before.target != target);
+        if filter_state.raised.len() >= LOG_LEVELS_MAX {
             return Err(LevelError::TooMany);
         }
-        filtering.raised.push(raised.clone());
-        filtering.apply();
+        filter_state.raised.push(raised.clone());
+        filter_state.apply();
         Ok(raised)
     }
 
-    pub fn raised(&self) -> Vec<Raised> {
+    pub fn raised(&self) -> Vec<TemporaryLevel> {
         self.0.filter.lock().raised.clone()
     }
 
     /// Ends the temporary levels that have expired.
-    fn end_raised(&self) {
+    fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // An end beyond this was set by a clock that was ahead.
-        let to_come = now + Duration::from_millis(1)
+        // A level that ends after this range was set by a clock that was ahead, so it expires too.
+        let valid_ends = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
-        let mut filtering = self.0.filter.lock();
-        let (ended, lasting) = std::mem::take(&mut filtering.raised)
+
+        let mut filter_state = self.0.filter.lock();
+        let (ended, lasting): (Vec<TemporaryLevel>, _) = std::mem::take(&mut filter_state.raised)
             .into_iter()
-            .partition(|raised| !to_come.contains(&WallTime::from_millis(raised.until_ms)));
-        filtering.raised = lasting;
-        let ended: Vec<Raised> = ended;
+            .partition(|raised| !valid_ends.contains(&WallTime::from_millis(raised.until_ms)));
+        filter_state.raised = lasting;
         if !ended.is_empty() {
-            filtering.apply();
+            filter_state.apply();
         }
-        drop(filtering);
+        drop(filter_state);
+
         for raised in ended {
             tracing::info!(part = raised.target, "a level is as it was before");
         }
     }
 
-    /// The stamp for a line that is logged now.
+    /// Returns the stamp for a line that is logged now.
     pub fn stamp(&self) -> Stamp {
         let wall_ms = WallTime::now().as_millis();
         let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
         let before = self
             .0
-            .last
+            .last_stamp
             .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
                 Some(next(last).0)
             });
@@ -322,15 +335,15 @@ impl Logs {
     }
 
     /// Takes in a stamp from another node, so that later local stamps are higher.
-    pub fn hear(&self, stamp: Stamp) {
+    pub fn observe_stamp(&self, stamp: Stamp) {
         let wall_ms = WallTime::now().as_millis();
-        let _same = self
-            .0
-            .last
-            .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
-                let heard = Stamp(last).hear(stamp, wall_ms);
-                (heard.0 != last).then_some(heard.0)
-            });
+        let _unchanged =
+            self.0
+                .last_stamp
+                .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
+                    let merged = Stamp(last).hear(stamp, wall_ms);
+                    (merged.0 != last).then_some(merged.0)
+                });
     }
 
     /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go
@@ -341,29 +354,32 @@ impl Logs {
             total_bytes: LOG_BYTES_MAX,
         };
         let writer = Writer::open(dir, bounds, read_mark)?;
+
         let last = writer
             .reader()
             .tail(1)?
             .first()
             .and_then(|line| logline::head(&line.bytes));
         if let Some(last) = last {
-            self.hear(last.key.stamp);
+            self.observe_stamp(last.key.stamp);
         }
+
         let logs = self.clone();
-        let next = last.map_or(1, |last| last.key.n + 1);
+        let next_number = last.map_or(1, |last| last.key.n + 1);
         let work = move || {
             Appender {
                 logs,
                 writer,
                 node,
-                next,
-                heard: 0,
+                next_number,
+                supervisor_bytes: 0,
                 synced: time::mono(),
                 dirty: false,
             }
             .run()
         };
         let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
+
         let log = LogFile {
             dir: dir.to_owned(),
             writer: Mutex::new(Some(thread)),
@@ -376,6 +392,7 @@ impl Logs {
     pub fn close(&self) {
         self.0.queue.lock().closing = true;
         self.0.filled.notify_all();
+
         let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
             // A panic of the writer cannot be logged.
@@ -383,12 +400,12 @@ impl Logs {
         }
     }
 
-    /// `None` before [`Self::keep`].
+    /// Returns a reader of the log, or `None` before [`Self::keep`].
     pub fn log(&self) -> Option<Reader> {
         self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
-    /// Counts the batches written to the log.
+    /// Returns a receiver of the number of batches written to the log.
     pub fn written(&self) -> watch::Receiver<u64> {
         self.0.written.subscribe()
     }
@@ -404,12 +421,12 @@ impl Logs {
         }
     }
 
-    /// Whether a line of this call site is accepted, and how many were dropped before it.
+    /// Decides whether a line of this call site is accepted, and counts those dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> Verdict {
         self.0
             .flood
             .lock()
-            .handle_line(Site(metadata), Uptime::now().as_millis())
+            .handle_line(CallSite(metadata), Uptime::now().as_millis())
     }
 
     /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
@@ -419,19 +436,20 @@ impl Logs {
         std::mem::take(&mut queue.records).into()
     }
 
-    /// Shows `words` on standard error and queues the record.
-    fn take(&self, record: Record, words: &str) {
-        self.show(record.level, words);
-        self.keep_record(record);
+    /// Shows `body` on standard error and queues the record.
+    fn emit(&self, record: Record, body: &str) {
+        self.show(record.level, body);
+        self.enqueue(record);
     }
 
-    fn keep_record(&self, record: Record) {
+    fn enqueue(&self, record: Record) {
         let mut queue = self.0.queue.lock();
-        // Under the lock, so that stamps rise in the log.
+        // The stamp is taken under the lock, so that stamps rise in the log.
         let record = Record {
             stamp: self.stamp(),
             ..record
         };
+
         let bytes = record.message.len() + record.target.len() + 256;
         if queue.closing
             || queue.records.len() >= LOG_QUEUE_LINES_MAX
@@ -441,24 +459,32 @@ impl Logs {
             self.0.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
+
         queue.bytes += bytes;
         queue.records.push_back(record);
         drop(queue);
         self.0.filled.notify_one();
     }
 
-    fn show(&self, level: Level, words: &str) {
+    fn show(&self, level: Level, body: &str) {
         let wall_ms = WallTime::now().as_millis();
         // The crash buffer gives the supervisor the last lines, however this process ends and
         // whether or not they reached the disk.
-        flight::note_line(show(wall_ms, level, words, Style::Plain).as_bytes());
-        let shown = show(wall_ms, level, words, self.0.style);
-        if !self.0.shown.lock().show(&shown) {
+        flight::note_line(format_line(wall_ms, level, body, StderrStyle::Plain).as_bytes());
+
+        let line = format_line(wall_ms, level, body, self.0.style);
+        if !self.0.stderr.lock().show(&line) {
             self.0.unshown.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn own(&self, level: Level, message: &str, fields: BTreeMap<String, String>) -> Record {
+    /// Builds a record of a message about the log itself.
+    fn internal_record(
+        &self,
+        level: Level,
+        message: &str,
+        fields: BTreeMap<String, String>,
+    ) -> Record {
         Record {
             stamp: self.stamp(),
             node: NodeId(0),
@@ -471,33 +497,34 @@ impl Logs {
         }
     }
 
-    fn tell_dropped(&self, place: &str, dropped: u64) {
+    fn report_dropped(&self, site: &str, dropped: u64) {
         let fields = BTreeMap::from([
             ("dropped".to_owned(), dropped.to_string()),
             (
                 "place".to_owned(),
-                place.trim_start_matches("event ").to_owned(),
+                site.trim_start_matches("event ").to_owned(),
             ),
         ]);
-        let record = self.own(
+
+        let record = self.internal_record(
             Level::Warn,
             "one place logged too much; lines of it were left out",
             fields,
         );
-        let words = text::body(&record);
-        self.take(record, &words);
+        let body = text::body(&record);
+        self.emit(record, &body);
     }
 }
 
 pub fn check_level(target: &str, for_ms: u64) -> Result<(), LevelError> {
-    let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
-    if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(named) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
+    if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(is_allowed) {
         return Err(LevelError::Target {
             target: text::one_line(&target.chars().take(64).collect::<String>()),
         });
     }
     if !(1000..=time::millis(LOG_LEVEL_FOR_MAX)).contains(&for_ms) {
-        return Err(LevelError::For);
+        return Err(LevelError::InvalidDuration);
     }
     Ok(())
 }
@@ -508,48 +535,53 @@ impl Default for Logs {
     }
 }
 
-impl Filtering {
+impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
-            // Fails only after logging has ended.
-            let _ended = handle.reload(parse(QUIET, &self.base, &self.raised));
+            // The reload fails only after logging has ended.
+            let _ended = handle.reload(build_filter(DEFAULT_DIRECTIVES, &self.base, &self.raised));
         }
     }
 }
 
-/// The environment variable that tells a child that `pipe` leads to systemd's journal, if standard
-/// error does.
+/// If standard error is systemd's journal, returns the environment variable that marks `pipe` as
+/// the journal for a child.
 pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
-    let stat = rustix::fs::fstat(pipe)
-        .ok()
-        .filter(|_| is_journal(&std::io::stderr()))?;
+    let stat = rustix::fs::fstat(pipe).ok()?;
+    if !is_journal(&std::io::stderr()) {
+        return None;
+    }
+
     Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
 }
 
-/// Whether `file` is systemd's journal. The variable alone does not show that: processes whose
-/// output goes elsewhere inherit it.
+/// Returns whether `file` is systemd's journal. The variable alone does not show that, because
+/// processes whose output goes elsewhere inherit it.
 fn is_journal(file: &impl AsFd) -> bool {
-    let is = |stat: rustix::fs::Stat| {
+    let matches_variable = |stat: rustix::fs::Stat| {
         std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
     };
-    rustix::fs::fstat(file).is_ok_and(is)
+    rustix::fs::fstat(file).is_ok_and(matches_variable)
 }
 
-fn parse(quiet: &str, base: &str, raised: &[Raised]) -> EnvFilter {
+/// Joins the directives into a filter. If they are invalid, `info` replaces `base`.
+fn build_filter(defaults: &str, base: &str, raised: &[TemporaryLevel]) -> EnvFilter {
     let raised: String = raised
         .iter()
         .map(|raised| format!(",{}={}", raised.target, raised.level))
         .collect();
-    let with = |base: &str| module_name::filter_for_code(&format!("{quiet},{base}{raised}"));
-    EnvFilter::try_new(with(base)).unwrap_or_else(|_invalid| EnvFilter::new(with("info")))
+    let directives_with =
+        |base: &str| module_name::filter_for_code(&format!("{defaults},{base}{raised}"));
+    EnvFilter::try_new(directives_with(base))
+        .unwrap_or_else(|_invalid| EnvFilter::new(directives_with("info")))
 }
 
-fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
+fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> String {
     let at = time::rfc3339(wall_ms);
     let name = level.name().to_uppercase();
     match style {
-        Style::Plain => format!("{at} {name:>5} {words}\n"),
-        Style::Terminal => {
+        StderrStyle::Plain => format!("{at} {name:>5} {body}\n"),
+        StderrStyle::Terminal => {
             let colour = match level {
                 Level::Error => 31,
                 Level::Warn => 33,
@@ -557,24 +589,24 @@ fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
                 Level::Debug => 34,
                 Level::Trace => 35,
             };
-            format!("\x1b[2m{at}\x1b[0m \x1b[{colour}m{name:>5}\x1b[0m {words}\n")
+            format!("\x1b[2m{at}\x1b[0m \x1b[{colour}m{name:>5}\x1b[0m {body}\n")
         }
-        Style::Journal => {
+        StderrStyle::Journal => {
             let priority = level.syslog();
-            let lines = words.lines().map(|line| format!("<{priority}>{line}\n"));
+            let lines = body.lines().map(|line| format!("<{priority}>{line}\n"));
             lines.collect()
         }
     }
 }
 
-/// The writer thread.
+/// The state of the thread that appends queued lines to the log.
 struct Appender {
     logs: Logs,
     writer: Writer,
     node: NodeId,
-    next: u64,
+    next_number: u64,
     /// Bytes of the supervisor's log that were copied into this one.
-    heard: u64,
+    supervisor_bytes: u64,
     synced: std::time::Instant,
     dirty: bool,
 }
@@ -585,7 +617,7 @@ impl Appender {
             let (batch, dropped, closing) = self.wait();
             if dropped > 0 {
                 let fields = BTreeMap::from([("dropped".to_owned(), dropped.to_string())]);
-                let lost = self.logs.own(
+                let lost = self.logs.internal_record(
                     Level::Warn,
                     "lines did not go into the log: too many came at once",
                     fields,
@@ -593,8 +625,10 @@ impl Appender {
                 self.logs.show(lost.level, &text::body(&lost));
                 self.write(vec![lost]);
             }
+
             self.write(batch);
-            self.look_around();
+            self.handle_tick();
+
             if closing {
                 let _unsynced = self.writer.sync();
                 return;
@@ -602,16 +636,17 @@ impl Appender {
         }
     }
 
-    /// The next lines, the number dropped, and whether the log is closing. Waits at most
-    /// [`LOG_TICK`].
+    /// Returns the next lines, the number of dropped ones, and whether the log is closing. Waits at
+    /// most [`LOG_TICK`].
     fn wait(&mut self) -> (Vec<Record>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
-        let empty =
-            |queue: &mut Queue| queue.records.is_empty() && queue.dropped == 0 && !queue.closing;
+        let is_idle = |queue: &mut RecordQueue| {
+            queue.records.is_empty() && queue.dropped == 0 && !queue.closing
+        };
         self.logs
             .0
             .filled
-            .wait_while_for(&mut queue, empty, LOG_TICK);
+            .wait_while_for(&mut queue, is_idle, LOG_TICK);
         queue.bytes = 0;
         let batch = std::mem::take(&mut queue.records).into();
         (batch, std::mem::take(&mut queue.dropped), queue.closing)
@@ -621,42 +656,47 @@ impl Appender {
         if batch.is_empty() {
             return;
         }
+
         let mut lost = 0;
         for record in batch {
             let line = Record {
                 node: self.node,
-                n: self.next,
+                n: self.next_number,
                 ..record
             }
             .encode();
             let appended = read_mark(&line).map(|mark| self.writer.append(&mark, &line));
             if matches!(appended, Some(Ok(_))) {
-                self.next += 1
+                self.next_number += 1
             } else {
                 lost += 1
             }
         }
+
         if self.writer.flush().is_err() {
             lost += 1;
         }
+
         self.logs.0.lost.fetch_add(lost, Ordering::Relaxed);
         self.dirty = true;
         self.logs.0.written.send_modify(|batches| *batches += 1);
     }
 
-    /// Periodic work: reports dropped lines, ends expired levels and syncs the log.
-    fn look_around(&mut self) {
-        let quiet = self
+    /// Reports dropped lines, ends expired levels, copies the supervisor's lines and syncs the log.
+    fn handle_tick(&mut self) {
+        let ended_floods = self
             .logs
             .0
             .flood
             .lock()
             .handle_timeout(Uptime::now().as_millis());
-        for (place, dropped) in quiet {
-            self.logs.tell_dropped(place.0.name(), dropped);
+        for (site, dropped) in ended_floods {
+            self.logs.report_dropped(site.0.name(), dropped);
         }
-        self.logs.end_raised();
-        self.hear_supervisor();
+
+        self.logs.expire_temporary_levels();
+        self.copy_supervisor_log();
+
         if self.dirty && self.synced.elapsed() >= LOG_SYNC_EVERY {
             // The log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
@@ -666,14 +706,15 @@ impl Appender {
 
     /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to
     /// keep the log ordered, and its original time as `said_at`.
-    fn hear_supervisor(&mut self) {
-        let said = supervisor_log::hear(self.heard);
-        self.heard += said.len() as u64;
-        for mut record in said.split(|byte| *byte == b'\n').filter_map(Record::parse) {
+    fn copy_supervisor_log(&mut self) {
+        let lines = supervisor_log::hear(self.supervisor_bytes);
+        self.supervisor_bytes += lines.len() as u64;
+
+        for mut record in lines.split(|byte| *byte == b'\n').filter_map(Record::parse) {
             record
                 .fields
                 .insert("said_at".to_owned(), time::rfc3339(record.stamp.ms()));
-            self.logs.keep_record(record);
+            self.logs.enqueue(record);
         }
     }
 }

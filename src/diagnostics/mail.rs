@@ -1,6 +1,6 @@
 //! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may
 //! leave the site. Mails wait on disk until the relay accepts them. The first machine that is up
-//! writes for all.
+//! mails the alarms of the whole cluster.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::availability::Availability;
 use crate::bundle::{Bundle, Bundles};
 use crate::crashes;
 use crate::mail::digests::Digests;
-use crate::mail::ledger::Ledger;
+use crate::mail::ledger::MailLedger;
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
 use ringfort_observe::alarm::{Alarm, Key};
@@ -45,29 +45,29 @@ mod queue;
 pub(crate) mod relay;
 mod vendor;
 
-/// Bytes of a file in one mail. After base64 encoding this is below the 10 MB that most relays
-/// accept.
+/// One mail carries at most this many bytes of a file. After base64 encoding this is below the 10
+/// MB that most relays accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
 /// The smallest part, whatever limit a relay announces. The largest bundle then has fewer than
 /// 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
-/// A machine that takes over the writing mails the alarms younger than this. Its predecessor may
-/// have missed them.
-const MAIL_HANDOVER: Duration = Duration::from_secs(120);
+/// A machine that takes over the mailing of alarms mails those younger than this, because its
+/// predecessor may have missed them.
+const HANDOVER_WINDOW: Duration = Duration::from_secs(120);
 
 const TICK: Duration = Duration::from_secs(10);
 /// The interval between scans for new crash reports. Each scan reads all reports.
 const CRASHES_EVERY: Duration = Duration::from_secs(60);
 /// The timeout for each reply when the relay is asked for its size limit. A person is waiting.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of a mail reserved for headers, including those that relays add.
+/// This many bytes of a mail are reserved for headers, including those that relays add.
 const HEADER_BYTES: usize = 16 * 1024;
 
-/// What this machine has already mailed.
-struct Written {
+/// What this machine has already mailed, and when the periodic mails are due.
+struct MailState {
     alarms: BTreeSet<Key>,
     digests: Digests,
-    ledger: Ledger,
+    ledger: MailLedger,
     crashes_due: Instant,
     week: u64,
 }
@@ -85,8 +85,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// The queued mails of bundles, each with its sender and the bundle's id, so that the history
-    /// learns of a refusal.
+    /// The queued mails of bundles, each with the caller who sent it and the bundle's id, so that a
+    /// refusal can be recorded in the bundle's history.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -132,12 +132,12 @@ impl Mailer {
     }
 
     /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With
-    /// `only`, it sends just that part.
+    /// `only_part`, it sends just that part.
     pub(crate) async fn mail_bundle(
         &self,
         caller: &Caller,
         id: &str,
-        only: Option<usize>,
+        only_part: Option<usize>,
     ) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let bundle = self.bundles.get(id)?;
@@ -148,38 +148,48 @@ impl Mailer {
             .as_ref()
             .and_then(|mail| mail.for_bundles(&settings.support));
         let options = options.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))?;
-        if let Some(why) = self.outbox.paused_because() {
+        if let Some(why) = self.outbox.pause_reason() {
             return Err(NodeError::Unsuitable(format!(
                 "mail is paused: {why}; nothing was sent"
             )));
         }
-        let limit = Relay::with(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit()))
+
+        let limit = Relay::with_session(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit()))
             .await
             .ok()
             .flatten();
         let part_bytes = {
             // A resent part must have the same size as those that arrived.
-            let mut last = bundle.part_bytes.lock();
-            let bytes = only
-                .and(*last)
+            let mut last_size = bundle.part_bytes.lock();
+            let bytes = only_part
+                .and(*last_size)
                 .unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
-            *last.insert(bytes)
+            *last_size.insert(bytes)
         };
+
         let count = bundle.bytes.len().div_ceil(part_bytes);
-        if only.is_some_and(|number| !(1..=count).contains(&number)) {
+        if only_part.is_some_and(|number| !(1..=count).contains(&number)) {
             return Err(NodeError::Unsuitable(format!(
                 "its parts have the numbers 1 to {count}; nothing was sent"
             )));
         }
-        for number in only.map_or(1..=count, |number| number..=number) {
-            let from = options.clone();
+
+        let numbers = match only_part {
+            Some(number) => number..=number,
+            None => 1..=count,
+        };
+        for number in numbers {
+            let sender_options = options.clone();
             let bundle = Arc::clone(&bundle);
-            let writing =
-                move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
+            let writing = move || {
+                bundle_mail_part(&sender_options, &bundle, part_bytes, number)
+                    .map_err(NodeError::Unsuitable)
+            };
             let files = self
                 .outbox
                 .queue(&options, worker::block("writing a mail", writing).await?)
                 .await?;
+
             self.bundle_mails.lock().extend(
                 files
                     .into_iter()
@@ -187,7 +197,8 @@ impl Mailer {
             );
         }
         self.outbox.wake.notify_one();
-        let part = only
+
+        let part = only_part
             .map(|number| format!(", part {number} of {count},"))
             .unwrap_or_default();
         self.bundles
@@ -202,15 +213,13 @@ impl Mailer {
         Ok(())
     }
 
-    async fn note_refused_bundles(&self, given_up: Vec<(PathBuf, String)>) {
+    async fn record_refused_bundles(&self, given_up: Vec<(PathBuf, String)>) {
         let mut refused = BTreeMap::new();
         for (file, why) in given_up {
-            refused.extend(
-                self.bundle_mails
-                    .lock()
-                    .remove(&file)
-                    .map(|(caller, id)| (id, (caller, why))),
-            );
+            let bundle_mail = self.bundle_mails.lock().remove(&file);
+            if let Some((caller, id)) = bundle_mail {
+                refused.insert(id, (caller, why));
+            }
         }
 
         for (id, (caller, why)) in refused {
@@ -221,6 +230,7 @@ impl Mailer {
                 )
                 .await;
         }
+
         self.bundle_mails
             .lock()
             .retain(|_, (_, id)| self.bundles.get(id).is_ok());
@@ -237,33 +247,36 @@ impl Mailer {
         {
             return;
         }
-        let ledger = worker::block("looking for mail", move || Ok(Ledger::read(&directory)))
+
+        let ledger = worker::block("looking for mail", move || Ok(MailLedger::read(&directory)))
             .await
             .unwrap_or_default();
-        let mut written = Written {
+        let mut state = MailState {
             alarms: BTreeSet::new(),
             digests: Digests::load(&ledger),
             ledger,
             crashes_due: time::mono(),
             week: week_of(WallTime::now().as_millis()),
         };
+
         while !self.stopping.has_begun() {
             let options = settings.borrow_and_update().mail.clone();
             match &options {
                 Some(options) => {
-                    self.write_digests(options, &mut written).await;
+                    self.write_digests(options, &mut state).await;
                     if !options.to.is_empty() {
-                        self.write_mails(options, &mut written).await;
+                        self.write_mails(options, &mut state).await;
                     }
                     let sending = self.outbox.send(
                         options,
                         self.clock.time_to_remove(),
                         self.cluster.works_for_cluster(),
                     );
-                    self.note_refused_bundles(sending.await).await;
+                    self.record_refused_bundles(sending.await).await;
                 }
-                None => self.outbox.forget_troubles(),
+                None => self.outbox.clear_failures(),
             }
+
             tokio::select! {
               () = self.stopping.begun() => {}
               () = self.outbox.wake.notified() => {}
@@ -276,12 +289,12 @@ impl Mailer {
     async fn write_digests(
         &self,
         options: &MailOptions,
-        Written {
+        MailState {
             alarms,
             digests,
             ledger,
             ..
-        }: &mut Written,
+        }: &mut MailState,
     ) {
         if self.cluster.works_for_cluster()
             && !(options.to.is_empty() && options.of_alarms.is_empty())
@@ -297,22 +310,23 @@ impl Mailer {
         }
         digests.save(ledger);
         if *ledger != before {
-            self.keep_ledger(ledger.clone()).await;
+            self.save_ledger(ledger.clone()).await;
         }
     }
 
-    async fn write_mails(&self, options: &MailOptions, written: &mut Written) {
-        let Written {
+    async fn write_mails(&self, options: &MailOptions, state: &mut MailState) {
+        let MailState {
             alarms,
             ledger,
             crashes_due,
             week,
             ..
-        } = written;
+        } = state;
         let before = ledger.clone();
         if let Err(error) = self.mail_alarms(options, alarms, ledger).await {
             tracing::warn!(%error, "an alarm could not be mailed");
         }
+
         if time::mono() >= *crashes_due {
             *crashes_due = time::mono() + CRASHES_EVERY;
             if let Err(error) = self.mail_crashes(options, ledger).await {
@@ -320,8 +334,9 @@ impl Mailer {
             }
         }
         if *ledger != before {
-            self.keep_ledger(ledger.clone()).await;
+            self.save_ledger(ledger.clone()).await;
         }
+
         let last_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
         // A longer step is a jump of the clock, not a Monday.
         if last_week + 1 == *week
@@ -336,60 +351,66 @@ impl Mailer {
     async fn mail_alarms(
         &self,
         options: &MailOptions,
-        told: &mut BTreeSet<Key>,
-        ledger: &mut Ledger,
+        mailed: &mut BTreeSet<Key>,
+        ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
         let alarms = self.alarms.unmerged_alarms();
-        told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
+        mailed.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
+
         if !self.cluster.works_for_cluster() {
-            // Another machine writes. Recent alarms stay new here, in case it dies before it mails
-            // them.
-            let old_ms = (WallTime::now() - MAIL_HANDOVER).as_millis();
-            told.extend(
+            // Another machine mails the alarms. Recent ones still count as new on this machine, in
+            // case the other dies before it mails them.
+            let cutoff_ms = (WallTime::now() - HANDOVER_WINDOW).as_millis();
+            mailed.extend(
                 alarms
                     .iter()
-                    .filter(|alarm| alarm.since_ms < old_ms)
+                    .filter(|alarm| alarm.since_ms < cutoff_ms)
                     .map(Alarm::key),
             );
             return Ok(());
         }
+
         // A mail about this machine's own mail failure would arrive only after the failure is over.
-        let own = Key {
+        let own_failure = Key {
             code: Code::MailFailing,
             subject: Subject::Node(self.cluster.who.node),
         };
         let alarms: Vec<Alarm> = alarms
             .into_iter()
-            .filter(|alarm| alarm.key() != own)
+            .filter(|alarm| alarm.key() != own_failure)
             .collect();
-        if alarms.iter().all(|alarm| told.contains(&alarm.key())) {
+        if alarms.iter().all(|alarm| mailed.contains(&alarm.key())) {
             return Ok(());
         }
+
+        // A new alarm needs no mail if it has the same cause as one that was mailed.
         let (old, mut new): (Vec<_>, Vec<_>) = self
             .alarms
             .with_causes(alarms)
             .await
             .into_iter()
-            .partition(|it| told.contains(&it.key()));
-        told.extend(
+            .partition(|it| mailed.contains(&it.key()));
+        mailed.extend(
             new.extract_if(.., |alarm| old.iter().any(|it| it.has_cause_of(alarm)))
                 .map(|alarm| alarm.key()),
         );
+
         let keys: Vec<Key> = new.iter().map(Alarm::key).collect();
         let new = self.alarms.merged(new);
         let Some(first) = new.first() else {
             return Ok(());
         };
-        let about = first
+
+        let machine = first
             .node
             .and_then(|node| self.control.node_names().remove(&node))
             .unwrap_or_else(|| "the cluster".to_owned());
-        let subject = format!("Ringfort: {about} {}", first.code.description());
+        let subject = format!("Ringfort: {machine} {}", first.code.description());
         if self
-            .mail_within_limit(options, ledger, &subject, findings(&new))
+            .mail_within_limit(options, ledger, &subject, describe_alarms(&new))
             .await?
         {
-            told.extend(keys);
+            mailed.extend(keys);
         }
         Ok(())
     }
@@ -399,10 +420,11 @@ impl Mailer {
     async fn mail_crashes(
         &self,
         options: &MailOptions,
-        ledger: &mut Ledger,
+        ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
         let mut crashes = crashes::list(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.who.node);
+
         for Short {
             id,
             name,
@@ -417,6 +439,7 @@ impl Mailer {
                 "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
                 id.as_str()
             );
+
             if ledger.crashes.contains(&fingerprint)
                 || self
                     .mail_within_limit(options, ledger, &subject, text)
@@ -429,28 +452,29 @@ impl Mailer {
         Ok(())
     }
 
-    /// Returns false if this hour's limit is used up.
+    /// Queues a mail. Returns false without queueing it if this hour's limit is used up.
     async fn mail_within_limit(
         &self,
         options: &MailOptions,
-        ledger: &mut Ledger,
+        ledger: &mut MailLedger,
         subject: &str,
         text: String,
     ) -> Result<bool, NodeError> {
-        let last = match ledger.left(WallTime::now().as_millis()) {
+        let footer = match ledger.remaining_this_hour(WallTime::now().as_millis()) {
             0 => return Ok(false),
             1 => "\nThis is the last mail of this hour. `ringfort status` has all alarms.\n",
             _ => "",
         };
-        let mail = options.text(subject, text + last);
+
+        let mail = options.text(subject, text + footer);
         self.outbox
             .queue(options, mail.map_err(NodeError::Unsuitable)?)
             .await?;
-        ledger.count_one();
+        ledger.count_mail();
         Ok(true)
     }
 
-    async fn keep_ledger(&self, ledger: Ledger) {
+    async fn save_ledger(&self, ledger: MailLedger) {
         let directory = self.outbox.directory.clone();
         let doing = "noting what was mailed";
         let writing = move || {
@@ -468,14 +492,16 @@ impl Mailer {
         if !self.cluster.works_for_cluster() {
             return Ok(());
         }
+
         let alarms = self.alarms.list_with_causes().await;
         let names = self.control.node_names();
-        let there = self
+        let reachable = self
             .cluster
             .reached()
             .into_iter()
             .filter_map(|node| names.get(&node).cloned())
             .collect::<Vec<_>>();
+
         let subject = match alarms.len() {
             0 => "Ringfort: all is well".to_owned(),
             1 => "Ringfort: one alarm".to_owned(),
@@ -483,10 +509,11 @@ impl Mailer {
         };
         let text = format!(
             "{}\n{}\nMachines that are up: {}.\nThis mail comes each Monday while mail works.\n",
-            findings(&alarms),
+            describe_alarms(&alarms),
             self.availability.view().await,
-            there.join(", ")
+            reachable.join(", ")
         );
+
         let mail = options.text(&subject, text);
         self.outbox
             .queue(options, mail.map_err(NodeError::Unsuitable)?)
@@ -501,20 +528,21 @@ fn week_of(wall_ms: u64) -> u64 {
     wall_ms.saturating_sub(FIRST_MONDAY_MS) / (7 * 24 * 3_600_000)
 }
 
-fn findings(alarms: &[Alarm]) -> String {
+fn describe_alarms(alarms: &[Alarm]) -> String {
     if alarms.is_empty() {
         return "No alarm is raised.\n".to_owned();
     }
-    let one = |alarm: &Alarm| {
+
+    let describe = |alarm: &Alarm| {
         let since = time::rfc3339(alarm.since_ms);
         format!("{}\nSince {since}.\nTo do: {}\n", alarm.cause, alarm.to_do)
     };
-    alarms.iter().map(one).collect::<Vec<_>>().join("\n")
+    alarms.iter().map(describe).collect::<Vec<_>>().join("\n")
 }
 
-/// Bytes of a file that fit into one mail beside a text. Base64 turns 57 bytes into a line of 78.
-/// Servers behind the relay may accept less than it does, so a high limit does not enlarge the
-/// parts.
+/// Returns how many bytes of a file fit into one mail beside a text. Base64 turns 57 bytes into a
+/// line of 78. Servers behind the relay may accept less than it does, so a high limit does not
+/// enlarge the parts.
 fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
     let fitting =
         |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
@@ -523,14 +551,15 @@ fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
         .clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
 }
 
-/// The mail with part `number`, counted from 1.
-fn mail_of(
+/// Builds the mail with part `number` of a bundle, counted from 1.
+fn bundle_mail_part(
     options: &MailOptions,
     bundle: &Bundle,
     part_bytes: usize,
     number: usize,
 ) -> Result<Vec<u8>, String> {
     let mut file = bundle.name();
+
     let count = bundle.bytes.len().div_ceil(part_bytes);
     let mut text = if number == 1 && !bundle.view.encrypted {
         bundle.findings.clone()
@@ -543,6 +572,7 @@ fn mail_of(
             "This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n"
         );
     }
+
     let part = bundle
         .bytes
         .chunks(part_bytes)

@@ -45,9 +45,9 @@ mod tests;
 
 /// How long to try other nodes before the silent ones count as lost: several connection attempts on
 /// a slow link.
-const RECOVERY_ASK: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two attempts.
-const RECOVERY_ASK_AGAIN: Duration = Duration::from_millis(200);
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A voter, as the survivor sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -76,10 +76,10 @@ pub struct Survey {
 }
 
 #[derive(Debug)]
-pub enum Outcome {
+pub enum RecoveryOutcome {
     /// There is nothing to recover, or another node should do it. Nothing was changed.
     Refused(String),
-    /// What a recovery would cost. Nothing was changed.
+    /// The survey shows what a recovery would cost. Nothing was changed.
     Surveyed(Survey),
     Recovered(Survey),
     /// An earlier attempt was interrupted before its last step, and this call completed it.
@@ -87,24 +87,24 @@ pub enum Outcome {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum PeerAnswer {
-    /// It is up, and this is its last entry.
-    Here(Option<EntryId>),
-    /// Like `Here`, but it has lost its vote with a part of its journal.
+enum PeerResponse {
+    /// The peer is up, and this is its last entry.
+    Up(Option<EntryId>),
+    /// The peer is up, but has lost its vote together with a part of its journal.
     NotVoting(Option<EntryId>),
-    /// It is up, and has another history.
+    /// The peer is up, and has another history.
     Diverged {
         own_buckets: Vec<String>,
         last_change: String,
     },
-    /// It belongs to a later generation.
+    /// The peer belongs to a later generation.
     Later,
-    /// It reports that this node was removed.
+    /// The peer reports that this node was removed.
     Removed(String),
-    /// It names this cluster, but its key or its authority is not trusted.
+    /// The peer names this cluster, but its key or its authority is not trusted.
     Untrusted(String),
-    /// No answer, with the reason.
-    Nothing(String),
+    /// The peer did not respond, for this reason.
+    Silent(String),
 }
 
 fn failed(error: impl std::fmt::Display) -> OfflineError {
@@ -113,28 +113,38 @@ fn failed(error: impl std::fmt::Display) -> OfflineError {
 
 /// Examines the node in `data` and asks the other members. With `accept_loss`, the node then
 /// continues alone. An error means that nothing was changed.
-pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineError> {
+pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity
         .filter(|identity| identity.born)
         .ok_or_else(|| failed("no node was fully born here"))?;
+
     if recover::finish_interrupted_replace(&dir.sub("control")).map_err(failed)? {
-        return Ok(Outcome::Finished);
+        return Ok(RecoveryOutcome::Finished);
     }
-    let known = recover::read_survivor(&dir.sub("control")).map_err(failed)?;
-    let answers = ask_all(&dir, &identity, &known).await?;
+
+    let survivor = recover::read_survivor(&dir.sub("control")).map_err(failed)?;
+    let responses = probe_all(&dir, &identity, &survivor).await?;
     let may_vote = !memory::read(&dir.sub("journal"))
         .map_err(failed)?
         .is_some_and(|memory| memory.pledge_broken);
-    let lost = match judge(identity.node, may_vote, &known, &answers) {
+    let lost = match find_lost_voters(identity.node, may_vote, &survivor, &responses) {
         Ok(lost) => lost,
-        Err(reason) => return Ok(Outcome::Refused(reason)),
+        Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
     };
-    let survey = survey(&identity, &known, &answers, &lost, &holders::heard(data));
+
+    let survey = survey(
+        &identity,
+        &survivor,
+        &responses,
+        &lost,
+        &holders::heard(data),
+    );
     if !accept_loss {
-        return Ok(Outcome::Surveyed(survey));
+        return Ok(RecoveryOutcome::Surveyed(survey));
     }
+
     let by = Attribution {
         name: "local owner".to_owned(),
         via: Via::Local,
@@ -142,94 +152,98 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
         at_ms: WallTime::now().as_millis(),
     };
     let recovery = Recovery {
-        generation: known.state.generation.saturating_add(1),
+        generation: survivor.state.generation.saturating_add(1),
         lost,
         by,
     };
     let aside = offline::free_name(&dir.sub("control"));
     renumber_control_journal(&dir).map_err(failed)?;
     recover::recover(&dir.sub("control"), &aside, identity.node, recovery).map_err(failed)?;
-    Ok(Outcome::Recovered(Survey {
+    Ok(RecoveryOutcome::Recovered(Survey {
         kept_as: Some(aside.display().to_string()),
         ..survey
     }))
 }
 
-/// The new journal starts at its first group. Under the old number, a surviving peer would report
-/// that as a rollback, and the only voter would lose its vote.
+/// Gives the control journal a new number, because the new journal starts at its first group. Under
+/// the old number, a surviving peer would report that as a rollback, and the only voter would lose
+/// its vote.
 fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
     let (memory, _) = MemoryFile::open(&dir.sub("journal"))?;
     let renumbered = JournalState {
         journal: rng::nonzero_u64()?,
         doubt: None,
     };
-    memory.change(|known| known.control = renumbered)
+    memory.change(|stored| stored.control = renumbered)
 }
 
-/// Whether this node may continue alone, and without which voters.
-fn judge(
+/// Returns the voters without which this node continues, or the reason why it must not continue
+/// alone.
+fn find_lost_voters(
     me: NodeId,
     may_vote: bool,
-    known: &SurvivorState,
-    answers: &BTreeMap<NodeId, PeerAnswer>,
+    survivor: &SurvivorState,
+    responses: &BTreeMap<NodeId, PeerResponse>,
 ) -> Result<BTreeSet<NodeId>, String> {
-    let members = &known.members;
-    if known.state.member(me).is_none() {
+    let members = &survivor.members;
+    if survivor.state.member(me).is_none() {
         return Err(format!(
             "machine {me} is no member of this cluster any more, so that it cannot go on for it"
         ));
     }
-    for (node, answer) in answers {
-        match answer {
-            PeerAnswer::Later => {
+
+    for (node, response) in responses {
+        match response {
+            PeerResponse::Later => {
                 return Err(format!(
                     "the cluster went on without this node: machine {node} is of a later generation"
                 ));
             }
-            PeerAnswer::Removed(why) => {
+            PeerResponse::Removed(why) => {
                 return Err(format!(
                     "the cluster went on without this node: machine {node} says: {why}"
                 ));
             }
-            PeerAnswer::Untrusted(why) => {
+            PeerResponse::Untrusted(why) => {
                 return Err(format!(
                     "the cluster may have gone on without this node: {why}; if that machine is the outdated one, stop it"
                 ));
             }
-            PeerAnswer::Here(last) | PeerAnswer::NotVoting(last) if *last > known.last => {
+            PeerResponse::Up(last) | PeerResponse::NotVoting(last) if *last > survivor.last => {
                 return Err(format!(
                     "machine {node} can be reached and knows more than this one; recover there instead"
                 ));
             }
-            PeerAnswer::Here(_)
-            | PeerAnswer::NotVoting(_)
-            | PeerAnswer::Diverged { .. }
-            | PeerAnswer::Nothing(_) => {}
+            PeerResponse::Up(_)
+            | PeerResponse::NotVoting(_)
+            | PeerResponse::Diverged { .. }
+            | PeerResponse::Silent(_) => {}
         }
     }
 
-    let answer = |node: u64| answers.get(&NodeId(node));
-    let is_there =
-        |node| node == me.0 || !matches!(answer(node), None | Some(PeerAnswer::Nothing(_)));
-    let has_fork = answers
+    let response_of = |node: u64| responses.get(&NodeId(node));
+    let is_reachable =
+        |node| node == me.0 || !matches!(response_of(node), None | Some(PeerResponse::Silent(_)));
+    let has_fork = responses
         .values()
-        .any(|answer| matches!(answer, PeerAnswer::Diverged { .. }));
+        .any(|response| matches!(response, PeerResponse::Diverged { .. }));
     let votes = |node| {
         if node == me.0 {
             may_vote
         } else {
-            matches!(answer(node), Some(PeerAnswer::Here(_)))
+            matches!(response_of(node), Some(PeerResponse::Up(_)))
         }
     };
     if !has_fork && (members.is_majority(votes) || members.is_majority(|node| node == me.0)) {
         let reason = "a majority of the voters is there, this node included: nothing is lost; start this node";
         return Err(reason.to_owned());
     }
+
     Ok(members
         .voters
         .iter()
         .flatten()
-        .filter(|node| !is_there(**node))
+        .filter(|node| !is_reachable(**node))
         .copied()
         .map(NodeId)
         .collect())
@@ -237,19 +251,19 @@ fn judge(
 
 fn survey(
     identity: &Identity,
-    known: &SurvivorState,
-    answers: &BTreeMap<NodeId, PeerAnswer>,
+    survivor: &SurvivorState,
+    responses: &BTreeMap<NodeId, PeerResponse>,
     lost: &BTreeSet<NodeId>,
-    heard: &BTreeMap<NodeId, String>,
+    last_seen: &BTreeMap<NodeId, String>,
 ) -> Survey {
-    let state = &known.state;
+    let state = &survivor.state;
     let name = |node: &NodeId| {
         state
             .members
             .get(node)
             .map_or_else(|| "?".to_owned(), |member| member.name.clone())
     };
-    let voters: BTreeSet<NodeId> = known
+    let voters: BTreeSet<NodeId> = survivor
         .members
         .voters
         .iter()
@@ -257,21 +271,22 @@ fn survey(
         .copied()
         .map(NodeId)
         .collect();
-    let found = |node: &NodeId| match answers.get(node) {
+    let found = |node: &NodeId| match responses.get(node) {
         _ if *node == identity.node => "this node".to_owned(),
-        Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
-        Some(PeerAnswer::NotVoting(_)) => {
+        Some(PeerResponse::Up(_)) => "is there, and knows no more".to_owned(),
+        Some(PeerResponse::NotVoting(_)) => {
             "is there, but has lost its vote; it stays a member".to_owned()
         }
-        Some(PeerAnswer::Diverged { .. }) => {
+        Some(PeerResponse::Diverged { .. }) => {
             "is there, and has another history; it stays a member".to_owned()
         }
         // A node that was up a moment ago may only be restarting.
-        Some(PeerAnswer::Nothing(why) | PeerAnswer::Untrusted(why)) => match heard.get(node) {
+        Some(PeerResponse::Silent(why) | PeerResponse::Untrusted(why)) => match last_seen.get(node)
+        {
             Some(at) => format!("not reached: {why}; it last said something at {at}"),
             None => format!("not reached: {why}"),
         },
-        Some(PeerAnswer::Later | PeerAnswer::Removed(_)) | None => "not reached".to_owned(),
+        Some(PeerResponse::Later | PeerResponse::Removed(_)) | None => "not reached".to_owned(),
     };
     let view = |node: &NodeId| VoterView {
         id: *node,
@@ -279,13 +294,14 @@ fn survey(
         found: found(node),
     };
 
-    let mut given_up = given_up(known, lost);
+    let mut given_up = describe_losses(survivor, lost);
     let mut dropped_buckets = BTreeSet::new();
-    for (node, answer) in answers {
-        let PeerAnswer::Diverged {
+
+    for (node, response) in responses {
+        let PeerResponse::Diverged {
             own_buckets,
             last_change,
-        } = answer
+        } = response
         else {
             continue;
         };
@@ -312,28 +328,31 @@ fn survey(
     }
 }
 
-fn given_up(known: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
-    let state = &known.state;
+/// Lists what a recovery without the `lost` voters gives up, one sentence each.
+fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
+    let state = &survivor.state;
     let names = lost
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ");
     let last = state.last_change();
-    let open = known
+    let unconfirmed = survivor
         .last
         .map_or(0, |id| id.index)
-        .saturating_sub(known.committed.map_or(0, |id| id.index));
-    let listed = |node: &NodeId| lost.contains(node);
+        .saturating_sub(survivor.committed.map_or(0, |id| id.index));
+
+    let is_lost = |node: &NodeId| lost.contains(node);
     let partitions = state
         .layout
         .assignments()
         .filter(|(_, assignment)| {
             assignment
                 .lists()
-                .any(|list| list.owners.iter().any(listed))
+                .any(|list| list.owners.iter().any(is_lost))
         })
         .count();
+
     let mut given_up = vec![format!(
         "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not hear of; the \
          last one it knows is of {last}"
@@ -343,9 +362,9 @@ fn given_up(known: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
             "nodes {names} themselves: they are refused for ever, whatever they still have"
         ));
     }
-    if open > 0 {
+    if unconfirmed > 0 {
         given_up
-            .push(format!("certainty: the last {open} entries it has may never have been confirmed; they take effect"));
+            .push(format!("certainty: the last {unconfirmed} entries it has may never have been confirmed; they take effect"));
     }
     if partitions > 0 {
         given_up.push(format!(
@@ -357,7 +376,11 @@ fn given_up(known: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
 }
 
 /// Ignores all input except reports that this node was removed.
-struct RemovalInbox(Mutex<BTreeMap<NodeId, String>>, State);
+struct RemovalInbox {
+    /// The reason that each peer gave for the removal.
+    removals: Mutex<BTreeMap<NodeId, String>>,
+    state: State,
+}
 
 impl Inbox for RemovalInbox {
     fn message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
@@ -371,7 +394,7 @@ impl Inbox for RemovalInbox {
     }
 
     fn is_key_trusted(&self, proof: &Proof) -> bool {
-        proof.holds_in(&self.1)
+        proof.holds_in(&self.state)
     }
 
     fn may_use_control_lane(&self, _node: NodeId) -> bool {
@@ -381,16 +404,17 @@ impl Inbox for RemovalInbox {
     fn twin(&self, _twin: DuplicateNode) {}
 
     fn is_removed(&self, by: NodeId, why: &str) {
-        self.0.lock().insert(by, why.to_owned());
+        self.removals.lock().insert(by, why.to_owned());
     }
 }
 
-async fn ask_all(
+/// Requests the status of all other members at once.
+async fn probe_all(
     dir: &DataDir,
     identity: &Identity,
-    known: &SurvivorState,
-) -> Result<BTreeMap<NodeId, PeerAnswer>, OfflineError> {
-    let state = &known.state;
+    survivor: &SurvivorState,
+) -> Result<BTreeMap<NodeId, PeerResponse>, OfflineError> {
+    let state = &survivor.state;
     let others = state
         .members
         .iter()
@@ -401,6 +425,7 @@ async fn ask_all(
     if others.is_empty() {
         return Ok(BTreeMap::new());
     }
+
     let PeerFiles {
         authority,
         certificate,
@@ -413,10 +438,15 @@ async fn ask_all(
         certificate,
         key,
     };
-    // Only makes outgoing calls, and advertises this address to nobody.
+
+    // This node only makes outgoing calls, and advertises this address to nobody.
     let settings = Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(failed)?;
-    let ear = Arc::new(RemovalInbox(Mutex::default(), state.clone()));
-    let peers = Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&ear)).map_err(failed)?;
+    let inbox = Arc::new(RemovalInbox {
+        removals: Mutex::default(),
+        state: state.clone(),
+    });
+    let peers =
+        Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&inbox)).map_err(failed)?;
     for (node, addresses) in &others {
         peers.know(*node, addresses.clone());
     }
@@ -427,58 +457,72 @@ async fn ask_all(
             .map(|me| me.addresses.clone())
             .unwrap_or_default(),
     );
+
     let lanes = Lanes::new(Some(peers.clone()));
-    let asked = others
+    let probes = others
         .keys()
-        .map(|node| ask_one(&lanes, &peers, &ear, *node, known));
-    let answers = join_all(asked).await;
+        .map(|node| probe_peer(&lanes, &peers, &inbox, *node, survivor));
+    let responses = join_all(probes).await;
     peers.close().await;
-    Ok(others.into_keys().zip(answers).collect())
+    Ok(others.into_keys().zip(responses).collect())
 }
 
-async fn ask_one(
+/// Requests the status of one member, and retries until [`PROBE_TIMEOUT`] has passed.
+async fn probe_peer(
     lanes: &Lanes,
     peers: &Peers,
-    ear: &RemovalInbox,
+    inbox: &RemovalInbox,
     node: NodeId,
-    known: &SurvivorState,
-) -> PeerAnswer {
-    let generation = known.state.generation;
-    let deadline = time::mono() + RECOVERY_ASK;
+    survivor: &SurvivorState,
+) -> PeerResponse {
+    let generation = survivor.state.generation;
+    let deadline = time::mono() + PROBE_TIMEOUT;
     loop {
         let left = deadline.saturating_duration_since(time::mono());
         match recover::request_status(lanes, node, generation, left).await {
             Ok(recover::PeerStatus::Status(status)) => {
-                if let Some(theirs) = recover::compare(lanes, node, known, RECOVERY_ASK).await
-                    && is_other_history(known, status.last, &theirs.lineage)
+                if let Some(theirs) = recover::compare(lanes, node, survivor, PROBE_TIMEOUT).await
+                    && is_other_history(survivor, status.last, &theirs.lineage)
                 {
-                    let is_gone =
-                        |id: &_| known.state.buckets.values().all(|bucket| bucket.id != *id);
-                    let gone_here = theirs
+                    let is_missing = |id: &_| {
+                        survivor
+                            .state
+                            .buckets
+                            .values()
+                            .all(|bucket| bucket.id != *id)
+                    };
+                    let missing_locally = theirs
                         .buckets
                         .into_iter()
-                        .filter(|(_, id)| is_gone(id))
+                        .filter(|(_, id)| is_missing(id))
                         .map(|(name, _)| name);
-                    let own_buckets = theirs.own_buckets.into_iter().chain(gone_here).collect();
-                    return PeerAnswer::Diverged {
+                    let own_buckets = theirs
+                        .own_buckets
+                        .into_iter()
+                        .chain(missing_locally)
+                        .collect();
+                    return PeerResponse::Diverged {
                         own_buckets,
                         last_change: theirs.last_change,
                     };
                 }
+
                 let is_lost =
-                    recover::confirms_lost_vote(lanes, node, generation, RECOVERY_ASK).await;
+                    recover::confirms_lost_vote(lanes, node, generation, PROBE_TIMEOUT).await;
                 return if is_lost {
-                    PeerAnswer::NotVoting(status.last)
+                    PeerResponse::NotVoting(status.last)
                 } else {
-                    PeerAnswer::Here(status.last)
+                    PeerResponse::Up(status.last)
                 };
             }
-            Ok(recover::PeerStatus::Later) => return PeerAnswer::Later,
-            Err(_none) => {}
+            Ok(recover::PeerStatus::Later) => return PeerResponse::Later,
+            Err(_no_response) => {}
         }
-        if let Some(why) = ear.0.lock().get(&node) {
-            return PeerAnswer::Removed(why.clone());
+
+        if let Some(why) = inbox.removals.lock().get(&node) {
+            return PeerResponse::Removed(why.clone());
         }
+
         let lanes = peers
             .links()
             .into_iter()
@@ -488,26 +532,32 @@ async fn ask_one(
             .filter_map(|lane| lane.why)
             .find(|why| why.kind == trouble::Kind::Untrusted)
         {
-            return PeerAnswer::Untrusted(trouble.text);
+            return PeerResponse::Untrusted(trouble.text);
         }
-        if left <= RECOVERY_ASK_AGAIN {
-            return PeerAnswer::Nothing(why_not(peers, node));
+
+        if left <= PROBE_RETRY_INTERVAL {
+            return PeerResponse::Silent(describe_silence(peers, node));
         }
-        tokio::time::sleep(RECOVERY_ASK_AGAIN).await;
+        tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
     }
 }
 
-/// Whether the log that would win an election lacks entries that the other node has applied.
-fn is_other_history(known: &SurvivorState, their_last: Option<EntryId>, theirs: &Lineage) -> bool {
-    let (ahead, behind) = if their_last > known.last {
-        (theirs, &known.lineage)
+/// Returns whether the log that would win an election lacks entries that the other node has
+/// applied.
+fn is_other_history(
+    survivor: &SurvivorState,
+    their_last: Option<EntryId>,
+    theirs: &Lineage,
+) -> bool {
+    let (ahead, behind) = if their_last > survivor.last {
+        (theirs, &survivor.lineage)
     } else {
-        (&known.lineage, theirs)
+        (&survivor.lineage, theirs)
     };
     ahead.contains(behind) == Some(false)
 }
 
-fn why_not(peers: &Peers, node: NodeId) -> String {
+fn describe_silence(peers: &Peers, node: NodeId) -> String {
     let link = peers.links().into_iter().find(|link| link.node == node);
     let lane = link.and_then(|link| {
         link.lanes

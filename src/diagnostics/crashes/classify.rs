@@ -1,4 +1,4 @@
-//! Builds every crash report: the kind of end, the reason in words, and what was recorded before
+//! Builds every crash report: the kind of exit, its reason as text, and what was recorded before
 //! it.
 
 use std::collections::BTreeSet;
@@ -16,33 +16,34 @@ use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_runtime::program::COMMIT;
 
 /// Rust's exit status after a panic in the main thread.
-const PANICKED: i32 = 101;
-/// SIGABRT, which `abort` raises and the supervisor sends to a hung process.
-const ABORT: i32 = 6;
-/// SIGKILL, which the kernel sends to a process that takes too much memory.
-const KILL: i32 = 9;
+const PANIC_EXIT_CODE: i32 = 101;
+/// `abort` raises this signal, and the supervisor sends it to a hung process.
+const SIGABRT: i32 = 6;
+/// The kernel sends this signal to a process that takes too much memory.
+const SIGKILL: i32 = 9;
 
-/// Rules out the first thing that everybody suspects behind signal 9.
+/// This clause rules out the OOM killer, which is the usual suspect behind signal 9.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
-/// Log lines in a brief report: at most 16 KiB.
+/// A brief report keeps this many log lines, which take at most 16 KiB.
 const BRIEF_LINES: usize = 8;
 
 /// Everything known about the end of a process.
 #[derive(Debug)]
-pub struct Findings<'a> {
-    /// `None` while the process hangs.
+pub struct ExitFindings<'a> {
+    /// The exit status, or `None` while the process hangs.
     pub status: Option<ExitStatus>,
-    /// The supervisor killed it because it hung.
-    pub bitten: bool,
-    /// What its threads were waiting for at that time.
+    /// Whether the supervisor killed the process because it hung.
+    pub killed_by_watchdog: bool,
+    /// What the threads of the hung process were waiting for.
     pub threads: &'a [String],
-    /// Set if the kernel killed it for memory. Holds the control group's limit, if any.
+    /// This is `Some` if the kernel killed the process for memory. It holds the cgroup's limit, if
+    /// any.
     pub out_of_memory: Option<Option<u64>>,
-    /// The kernel killed no process for memory while it ran.
+    /// Whether it is certain that the kernel killed no process for memory while this one ran.
     pub no_oom_kill: bool,
-    pub asked_to_stop: bool,
-    /// The limit on the size of its files.
+    pub stop_requested: bool,
+    /// The limit on the size of the process's files.
     pub file_limit: Option<u64>,
     /// The thread limit, if the system refused threads while it ran.
     pub thread_limit: Option<u64>,
@@ -51,40 +52,51 @@ pub struct Findings<'a> {
     pub crash_context: &'a CrashContext,
 }
 
-impl Findings<'_> {
-    /// The kind of end, and its reason.
-    pub fn judge(&self) -> (Kind, String) {
+impl ExitFindings<'_> {
+    /// Returns the kind of exit and its reason, with the resource limits that may explain it.
+    pub fn classify(&self) -> (Kind, String) {
         let (kind, mut reason) = self.cause();
-        if let Some(limit) = self.thread_limit.filter(|_| kind != Kind::Oom) {
+
+        if let Some(limit) = self.thread_limit
+            && kind != Kind::Oom
+        {
             reason.push_str(&format!(
                 "; the system refused threads or processes in its time: its service or container may have {limit} \
                  (`TasksMax=` of the service, `--pids-limit` of the container)"
             ));
         }
+
         let aborted = self
             .status
-            .is_some_and(|status| status.signal() == Some(ABORT))
+            .is_some_and(|status| status.signal() == Some(SIGABRT))
             || kind == Kind::Panic;
-        if let Some(limit) = self.address_limit.filter(|_| aborted && !self.bitten) {
+        if let Some(limit) = self.address_limit
+            && aborted
+            && !self.killed_by_watchdog
+        {
             reason.push_str(&format!(
                 "; its address space was limited to {} MiB (`LimitAS=` of the service, `ulimit -v`), and a program that gets no memory \
                  aborts",
                 limit / (1024 * 1024)
             ));
         }
-        if self.asked_to_stop {
+
+        if self.stop_requested {
             reason.push_str("; it had been asked to stop");
         }
         (kind, reason)
     }
 
     fn cause(&self) -> (Kind, String) {
-        if self.bitten {
-            return (Kind::Watchdog, self.hang());
+        if self.killed_by_watchdog {
+            return (Kind::Watchdog, self.describe_hang());
         }
+
         let signal = self.status.and_then(|status| status.signal());
         let code = self.status.and_then(|status| status.code());
-        if let Some(limit) = self.out_of_memory.filter(|_| signal == Some(KILL)) {
+        if let Some(limit) = self.out_of_memory
+            && signal == Some(SIGKILL)
+        {
             let limit = limit
                 .map(|bytes| format!(", which may have {} MiB", bytes / (1024 * 1024)))
                 .unwrap_or_default();
@@ -95,36 +107,38 @@ impl Findings<'_> {
                 ),
             );
         }
-        if let Some(said) = self
-            .last_words()
-            .filter(|_| signal == Some(ABORT) || code == Some(PANICKED))
+
+        if let Some(panic) = self.unreported_panic()
+            && (signal == Some(SIGABRT) || code == Some(PANIC_EXIT_CODE))
         {
-            return (Kind::Panic, format!("panic: {}", said.message));
+            return (Kind::Panic, format!("panic: {}", panic.message));
         }
+
         match (signal, code) {
-            (Some(KILL), _) if self.no_oom_kill => (
+            (Some(SIGKILL), _) if self.no_oom_kill => (
                 Kind::Signal,
                 format!(
                     "SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"
                 ),
             ),
             (Some(signal), _) => (Kind::Signal, crash::signal_in_words(signal)),
-            (None, code) => (Kind::Exit, self.exit_in_words(code)),
+            (None, code) => (Kind::Exit, self.describe_exit(code)),
         }
     }
 
-    fn hang(&self) -> String {
+    fn describe_hang(&self) -> String {
         let seconds = RUNTIME_SILENCE_MAX.as_secs();
         let waiting: Vec<&str> = self
             .threads
             .iter()
-            .filter_map(|thread| waits_for_its_disk(thread))
+            .filter_map(|thread| disk_waiter_name(thread))
             .collect();
         if waiting.is_empty() {
             return format!(
                 "its runtime did not turn for {seconds} s while the process lived, as in a deadlock; the supervisor ended it"
             );
         }
+
         let names: BTreeSet<&str> = waiting.iter().copied().collect();
         format!(
             "its disk did not answer for {seconds} s or more: {} of its threads ({}) waited for it in the kernel, as when a file \
@@ -134,53 +148,56 @@ impl Findings<'_> {
         )
     }
 
-    /// The panic that the process could not report itself.
-    pub fn last_words(&self) -> Option<&PanicRecord> {
+    /// Returns the panic that the process could not report itself.
+    pub fn unreported_panic(&self) -> Option<&PanicRecord> {
         self.crash_context
             .panic
             .as_ref()
-            .filter(|said| said.number > self.crash_context.told)
+            .filter(|panic| panic.number > self.crash_context.told)
     }
 
-    fn exit_in_words(&self, code: Option<i32>) -> String {
+    fn describe_exit(&self, code: Option<i32>) -> String {
         let Some(code) = code else {
             return "it ended, and the kernel does not say how".to_owned();
         };
-        let means = match Exit::from_code(code) {
+        let meaning = match Exit::from_code(code) {
             Some(exit) => exit.means(),
-            None if code == PANICKED => "a panic ended its main thread",
+            None if code == PANIC_EXIT_CODE => "a panic ended its main thread",
             None => "none of ours: something in it called exit",
         };
-        // The limit also kept its last lines out of the crash buffer, which is a file too.
-        if let Some(limited) =
-            file_size::failed(self.file_limit).filter(|_| code == i32::from(Exit::Io.code()))
+
+        // The log is not quoted, because the file size limit also kept the last lines out of the
+        // crash buffer, which is a file too.
+        if let Some(limit_note) = file_size::failed(self.file_limit)
+            && code == i32::from(Exit::Io.code())
         {
-            return format!("exit status {code}: {means}; {limited}");
+            return format!("exit status {code}: {meaning}; {limit_note}");
         }
+
         // Foreign code that calls exit logs no reason.
         let is_ours = Exit::from_code(code).is_some();
-        let last = self
+        let last_error = self
             .crash_context
             .log
             .iter()
             .rev()
             .find(|line| is_ours && line.contains("ERROR"));
-        let last = last
-            .map(|line| format!("; its last error: {}", plain(line)))
+        let last_error = last_error
+            .map(|line| format!("; its last error: {}", strip_colours(line)))
             .unwrap_or_default();
-        format!("exit status {code}: {means}{last}")
+        format!("exit status {code}: {meaning}{last_error}")
     }
 }
 
-/// The name of the thread if it is in an uninterruptible wait. `thread` is a line of
+/// Returns the name of the thread if it is in an uninterruptible wait. `thread` is a line of
 /// [`ringfort_runtime::procfs::threads`].
-fn waits_for_its_disk(thread: &str) -> Option<&str> {
+fn disk_waiter_name(thread: &str) -> Option<&str> {
     let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)
 }
 
 /// Removes terminal colour codes from a line.
-pub(super) fn plain(line: &str) -> String {
+pub(super) fn strip_colours(line: &str) -> String {
     let mut plain = String::new();
     let mut rest = line;
     while let Some((before, after)) = rest.split_once('\u{1b}') {
@@ -190,7 +207,7 @@ pub(super) fn plain(line: &str) -> String {
     plain + rest
 }
 
-/// A report filled from the crash context. `None` if there is no entropy for its id.
+/// Builds a report from the crash context. Returns `None` if there is no entropy for its id.
 pub fn report(
     node: NodeId,
     kind: Kind,
@@ -198,17 +215,22 @@ pub fn report(
     crash_context: &CrashContext,
 ) -> Option<Report> {
     let at_ms = WallTime::now().as_millis();
-    let draw = u32::from_ne_bytes(rng::array().ok()?);
+    let random = u32::from_ne_bytes(rng::array().ok()?);
     let mut report = Report::new(
-        CrashId::new(at_ms, node, draw),
+        CrashId::new(at_ms, node, random),
         time::rfc3339(at_ms),
         at_ms,
         kind,
         reason,
     );
+
     report.release = release::own().to_owned();
     report.build = COMMIT.to_owned();
-    report.log = crash_context.log.iter().map(|line| plain(line)).collect();
+    report.log = crash_context
+        .log
+        .iter()
+        .map(|line| strip_colours(line))
+        .collect();
     report.events.clone_from(&crash_context.events);
     report.members.clone_from(&crash_context.members);
     report.doing.clone_from(&crash_context.doing);
@@ -218,11 +240,12 @@ pub fn report(
     Some(report)
 }
 
-/// Drops the large parts, for a channel that carries little.
+/// Drops the large parts of a report, so that it fits into a channel of small capacity.
 pub fn brief(mut report: Report) -> Report {
     report
         .log
         .drain(..report.log.len().saturating_sub(BRIEF_LINES));
+
     for rows in [
         &mut report.events,
         &mut report.members,
@@ -238,10 +261,10 @@ pub fn brief(mut report: Report) -> Report {
     report
 }
 
-pub fn add_panic(report: &mut Report, said: &PanicRecord) {
-    report.thread = Some(said.thread.clone());
-    report.task.clone_from(&said.task);
-    report.backtrace = crash::frames(&said.backtrace);
+pub fn add_panic(report: &mut Report, panic: &PanicRecord) {
+    report.thread = Some(panic.thread.clone());
+    report.task.clone_from(&panic.task);
+    report.backtrace = crash::frames(&panic.backtrace);
 }
 
 #[cfg(test)]
@@ -249,19 +272,19 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::ExitStatus;
 
-    use super::{Findings, plain};
+    use super::{ExitFindings, strip_colours};
     use ringfort_base::flight::{CrashContext, PanicRecord};
     use ringfort_observe::crash::Kind;
 
     /// Findings with nothing but the crash context.
-    fn nothing(crash_context: &CrashContext) -> Findings<'_> {
-        Findings {
+    fn nothing(crash_context: &CrashContext) -> ExitFindings<'_> {
+        ExitFindings {
             status: None,
-            bitten: false,
+            killed_by_watchdog: false,
             threads: &[],
             out_of_memory: None,
             no_oom_kill: false,
-            asked_to_stop: false,
+            stop_requested: false,
             file_limit: None,
             thread_limit: None,
             address_limit: None,
@@ -269,32 +292,32 @@ mod tests {
         }
     }
 
-    fn judge(
+    fn classify(
         raw: i32,
-        bitten: bool,
+        killed_by_watchdog: bool,
         out_of_memory: Option<Option<u64>>,
         crash_context: &CrashContext,
     ) -> (Kind, String) {
         let status = Some(ExitStatus::from_raw(raw));
-        Findings {
+        ExitFindings {
             status,
-            bitten,
+            killed_by_watchdog,
             out_of_memory,
             ..nothing(crash_context)
         }
-        .judge()
+        .classify()
     }
 
     #[test]
     fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
         let crash_context = CrashContext::default();
         let of = |no_oom_kill| {
-            Findings {
+            ExitFindings {
                 status: Some(ExitStatus::from_raw(9)),
                 no_oom_kill,
                 ..nothing(&crash_context)
             }
-            .judge()
+            .classify()
             .1
         };
         assert!(
@@ -306,16 +329,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_refused_threads_is_told_so_and_by_which_limit() {
+    fn the_reason_names_the_limit_that_refused_threads() {
         let crash_context = CrashContext::default();
         let of = |thread_limit| {
             let status = Some(ExitStatus::from_raw(70 << 8));
-            let found = Findings {
+            let found = ExitFindings {
                 status,
                 thread_limit,
                 ..nothing(&crash_context)
             };
-            found.judge().1
+            found.classify().1
         };
         assert!(
             !of(None).contains("threads")
@@ -324,16 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_aborts_under_a_limit_of_its_addresses_is_told_so() {
+    fn the_reason_of_an_abort_names_the_address_space_limit() {
         let crash_context = CrashContext::default();
         let of = |raw, address_limit| {
             let status = Some(ExitStatus::from_raw(raw));
-            Findings {
+            ExitFindings {
                 status,
                 address_limit,
                 ..nothing(&crash_context)
             }
-            .judge()
+            .classify()
             .1
         };
         assert!(
@@ -353,12 +376,12 @@ mod tests {
         ];
         let crash_context = CrashContext::default();
         let hangs = |threads: &[String]| {
-            let found = Findings {
-                bitten: true,
+            let found = ExitFindings {
+                killed_by_watchdog: true,
                 threads,
                 ..nothing(&crash_context)
             };
-            found.judge()
+            found.classify()
         };
         let (kind, reason) = hangs(&threads);
         assert_eq!(kind, Kind::Watchdog);
@@ -383,14 +406,14 @@ mod tests {
             message: "no".to_owned(),
             ..PanicRecord::default()
         };
-        let said = CrashContext {
+        let unreported = CrashContext {
             panic: Some(panic),
             told: 1,
             ..CrashContext::default()
         };
-        let told = CrashContext {
+        let reported = CrashContext {
             told: 2,
-            ..said.clone()
+            ..unreported.clone()
         };
         let limit = Some(Some(1 << 28));
         let exit = |code: i32| code << 8;
@@ -408,10 +431,17 @@ mod tests {
             (9, false, None, &quiet, Kind::Signal, "SIGKILL"),
             (11, false, limit, &quiet, Kind::Signal, "SIGSEGV"),
             (6, false, None, &quiet, Kind::Signal, "SIGABRT"),
-            (6, false, None, &said, Kind::Panic, "panic: no"),
-            (6, false, None, &told, Kind::Signal, "SIGABRT"),
-            (9, false, None, &said, Kind::Signal, "SIGKILL"),
-            (exit(101), false, None, &said, Kind::Panic, "panic: no"),
+            (6, false, None, &unreported, Kind::Panic, "panic: no"),
+            (6, false, None, &reported, Kind::Signal, "SIGABRT"),
+            (9, false, None, &unreported, Kind::Signal, "SIGKILL"),
+            (
+                exit(101),
+                false,
+                None,
+                &unreported,
+                Kind::Panic,
+                "panic: no",
+            ),
             (
                 exit(1),
                 false,
@@ -429,37 +459,37 @@ mod tests {
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (raw, bitten, out_of_memory, crash_context, kind, part) in cases {
-            let (judged, reason) = judge(raw, bitten, out_of_memory, crash_context);
+        for (raw, killed_by_watchdog, out_of_memory, crash_context, kind, part) in cases {
+            let (actual, reason) = classify(raw, killed_by_watchdog, out_of_memory, crash_context);
             assert!(
-                judged == kind && reason.contains(part),
-                "{raw} {bitten}: {judged:?} {reason}"
+                actual == kind && reason.contains(part),
+                "{raw} {killed_by_watchdog}: {actual:?} {reason}"
             );
         }
     }
 
     #[test]
-    fn a_write_that_failed_under_a_limit_of_file_sizes_is_told_by_it() {
+    fn the_reason_of_a_failed_write_names_the_file_size_limit() {
         let crash_context = CrashContext {
             log: vec!["ERROR an old one".to_owned()],
             ..CrashContext::default()
         };
-        let judge = |code: i32, file_limit| {
+        let classify = |code: i32, file_limit| {
             let status = ExitStatus::from_raw(code << 8);
-            Findings {
+            ExitFindings {
                 status: Some(status),
                 file_limit,
                 ..nothing(&crash_context)
             }
-            .judge()
+            .classify()
             .1
         };
-        let told = judge(74, Some(16_384));
+        let reason = classify(74, Some(16_384));
         assert!(
-            told.contains("files larger than 16384 bytes") && !told.contains("an old one"),
-            "{told}"
+            reason.contains("files larger than 16384 bytes") && !reason.contains("an old one"),
+            "{reason}"
         );
-        for other in [judge(74, None), judge(70, Some(16_384))] {
+        for other in [classify(74, None), classify(70, Some(16_384))] {
             assert!(
                 other.contains("an old one") && !other.contains("larger"),
                 "{other}"
@@ -469,7 +499,7 @@ mod tests {
 
     #[test]
     fn colours_of_a_terminal_are_left_out() {
-        assert_eq!(plain("\u{1b}[31mERROR\u{1b}[0m no"), "ERROR no");
-        assert_eq!(plain("a\u{1b}[3"), "a");
+        assert_eq!(strip_colours("\u{1b}[31mERROR\u{1b}[0m no"), "ERROR no");
+        assert_eq!(strip_colours("a\u{1b}[3"), "a");
     }
 }

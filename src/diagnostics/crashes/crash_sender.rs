@@ -26,24 +26,25 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::peer;
 use ringfort_store::{data_dir, identity};
 
-/// How long the crash sender waits for one peer: a connection, a handshake, one synced file.
-const CRASH_SENDER_TURN: Duration = Duration::from_secs(3);
+/// The crash sender waits this long for one peer. That covers the connection, the handshake and the
+/// sync of one file.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
 /// The environment variable that makes a process a crash sender. The report is on its standard
 /// input.
 pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
 
-const PEERS: &str = "blackbox/peers.json";
+const PEER_LIST_FILE: &str = "blackbox/peers.json";
 
 /// The peers to contact, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerList {
-    peers: Vec<PeerNoted>,
+    peers: Vec<PeerEntry>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct PeerNoted {
+struct PeerEntry {
     node: NodeId,
     addresses: Vec<String>,
 }
@@ -51,10 +52,11 @@ struct PeerNoted {
 impl PeerList {
     fn read(data: &Path) -> std::io::Result<Self> {
         let mut bytes = Vec::new();
-        std::fs::File::open(data.join(PEERS))?
+        std::fs::File::open(data.join(PEER_LIST_FILE))?
             .take(PEER_LIST_BYTES_MAX as u64)
             .read_to_end(&mut bytes)?;
         let mut list: Self = serde_json::from_slice(&bytes)?;
+
         list.peers.truncate(PEERS_MAX);
         for peer in &mut list.peers {
             peer.addresses
@@ -67,7 +69,7 @@ impl PeerList {
     #[cfg(test)]
     pub(crate) fn of_one(node: NodeId, address: &str) -> Self {
         Self {
-            peers: vec![PeerNoted {
+            peers: vec![PeerEntry {
                 node,
                 addresses: vec![address.to_owned()],
             }],
@@ -75,37 +77,38 @@ impl PeerList {
     }
 
     pub fn write(&self, data: &Path) -> std::io::Result<()> {
-        data_dir::write_whole(&data.join(PEERS), &serde_json::to_vec(self)?)
+        data_dir::write_whole(&data.join(PEER_LIST_FILE), &serde_json::to_vec(self)?)
     }
 }
 
-/// Whether a peer list with at least one peer is on disk.
+/// Returns whether a peer list with at least one peer is on disk.
 pub(crate) fn knows_peers(data: &Path) -> bool {
     PeerList::read(data).is_ok_and(|list| !list.peers.is_empty())
 }
 
-/// When and by which user the peer list was written. Each worker writes it soon after its start.
-pub(crate) fn peers_noted(data: &Path) -> std::io::Result<std::fs::Metadata> {
-    std::fs::metadata(data.join(PEERS))
+/// Returns when and by which user the peer list was written. Each worker writes it soon after its
+/// start.
+pub(crate) fn peer_list_metadata(data: &Path) -> std::io::Result<std::fs::Metadata> {
+    std::fs::metadata(data.join(PEER_LIST_FILE))
 }
 
 impl CrashReports {
-    /// The peers that take this node's crash reports, with their addresses.
+    /// Returns the peers that store this node's crash reports, with their addresses.
     pub(crate) fn peer_list(&self) -> PeerList {
         let state = self.control.state();
-        let noted = |node: NodeId| {
+        let entry_of = |node: NodeId| {
             let member = state.member(node)?;
-            Some(PeerNoted {
+            Some(PeerEntry {
                 node,
                 addresses: member.addresses.clone(),
             })
         };
         PeerList {
             peers: self
-                .ends
+                .peer_exits
                 .blackbox_peers()
                 .into_iter()
-                .filter_map(noted)
+                .filter_map(entry_of)
                 .take(PEERS_MAX)
                 .collect(),
         }
@@ -115,7 +118,7 @@ impl CrashReports {
 /// Sends the report on standard input to two peers, or to all if there are fewer, and returns the
 /// exit status. The next worker retries an undelivered report if it is on disk.
 pub async fn run(data: &Path) -> Exit {
-    let report = match handed() {
+    let report = match read_report_from_stdin() {
         Ok(report) => report,
         Err(reason) => {
             tracing::warn!(
@@ -125,6 +128,7 @@ pub async fn run(data: &Path) -> Exit {
             return Exit::Usage;
         }
     };
+
     let id = report.id.clone();
     match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data, &report)).await {
         Ok(Ok(true)) => Exit::Ok,
@@ -146,8 +150,8 @@ pub async fn run(data: &Path) -> Exit {
     }
 }
 
-/// Reads standard input rather than the disk, which may be what failed.
-fn handed() -> Result<Report, String> {
+/// The report comes from standard input, because the disk may be what failed.
+fn read_report_from_stdin() -> Result<Report, String> {
     let mut bytes = Vec::new();
     let read = std::io::stdin()
         .take(CRASH_BYTES_MAX as u64 + 1)
@@ -161,73 +165,71 @@ fn handed() -> Result<Report, String> {
 pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
     let id = &report.id;
     let list = PeerList::read(data).map_err(|error| error.to_string())?;
+
     let dir = data.join("identity");
     let who = identity::read(&dir)
         .map_err(|error| error.to_string())?
         .ok_or("this node has no identity yet")?;
     let files = peer::read(&dir, &who).map_err(|error| error.to_string())?;
-    let proof = PeerIdentity {
+    let peer_identity = PeerIdentity {
         cluster: who.cluster,
         node: who.node,
         authority: files.authority,
         certificate: files.certificate,
         key: files.key,
     };
+
     let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
     let mut kept = 0;
-    let wanted = CRASH_COPIES.min(list.peers.len());
+    let copies_needed = CRASH_COPIES.min(list.peers.len());
     for peer in &list.peers {
-        if kept >= wanted {
+        if kept >= copies_needed {
             break;
         }
-        match give(&proof, peer, &request).await {
+        match send_to_peer(&peer_identity, peer, &request).await {
             Ok(()) => kept += 1,
             Err(reason) => {
                 tracing::debug!(node = %peer.node, reason, "a peer did not take a crash report")
             }
         }
     }
-    if kept >= wanted {
+
+    if kept >= copies_needed {
         Crashes::of(data).delivered(id);
     }
+
     tracing::info!(id = id.as_str(), kept, "other nodes keep the crash report");
-    Ok(kept >= wanted)
+    Ok(kept >= copies_needed)
 }
 
-async fn give(
-    proof: &PeerIdentity,
-    peer: &PeerNoted,
+/// Tries the peer's addresses in order, until the peer has stored the report.
+async fn send_to_peer(
+    peer_identity: &PeerIdentity,
+    peer: &PeerEntry,
     request: &DiagnosisRequest,
 ) -> Result<(), String> {
-    let mut last = "it has no address".to_owned();
+    let mut last_error = "it has no address".to_owned();
     for address in &peer.addresses {
-        match crash_sender::ask(
-            proof,
-            peer.node,
-            address,
-            &question(request.clone(), CRASH_SENDER_TURN),
-            CRASH_SENDER_TURN,
-        )
-        .await
-        {
-            Ok(answer) => match ResponseFrame::decode(&answer) {
+        let frame = encode_request(request.clone(), PEER_TIMEOUT);
+        match crash_sender::ask(peer_identity, peer.node, address, &frame, PEER_TIMEOUT).await {
+            Ok(bytes) => match ResponseFrame::decode(&bytes) {
                 Ok(ResponseFrame {
-                    response: Response::Diagnosis(found),
+                    response: Response::Diagnosis(diagnosis),
                     ..
-                }) if *found == DiagnosisResponse::Kept => {
+                }) if *diagnosis == DiagnosisResponse::Kept => {
                     return Ok(());
                 }
-                Ok(_) | Err(_) => last = "it did not keep it".to_owned(),
+                Ok(_) | Err(_) => last_error = "it did not keep it".to_owned(),
             },
-            Err(reason) => last = reason,
+            Err(reason) => last_error = reason,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
+fn encode_request(request: DiagnosisRequest, timeout: Duration) -> Vec<u8> {
     let steady_ms = SteadyTime::now().as_millis();
-    let left_ms = time::millis(within);
+    let left_ms = time::millis(timeout);
     RequestFrame {
         epoch: 0,
         view: 0,
@@ -242,7 +244,7 @@ fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{PeerList, PeerNoted};
+    use super::{PeerEntry, PeerList};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::PEER_ADDRESSES_MAX;
 
@@ -250,7 +252,7 @@ mod tests {
     fn a_list_is_read_as_it_was_written_and_never_longer_than_it_may_be() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blackbox")).unwrap();
-        let peer = |addresses| PeerNoted {
+        let peer = |addresses| PeerEntry {
             node: NodeId(2),
             addresses,
         };

@@ -14,54 +14,57 @@ use ringfort_base::time::WallTime;
 use ringfort_observe::crash;
 use ringfort_runtime::worker;
 
-/// Panics that may wait to be reported. More than that at once are repeats.
-const PANICS_WAITING: usize = 16;
+/// At most this many panics wait to be reported. A larger burst consists of repeats.
+const QUEUED_PANICS_MAX: usize = 16;
 
-/// Frames of our own that are logged with a panic.
+/// At most this many of Ringfort's own frames are logged with a panic.
 const FRAMES_LOGGED: usize = 8;
 
 static QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
-static NUMBER: AtomicU64 = AtomicU64::new(0);
+static PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Installs the hook and returns a receiver of the panics. A panic that does not fit into the queue
 /// is only logged.
-pub fn note_all() -> mpsc::Receiver<PanicRecord> {
-    let (queue, heard) = mpsc::channel(PANICS_WAITING);
-    let _first_counts = QUEUE.set(queue);
-    std::panic::set_hook(Box::new(note));
-    heard
+pub fn install() -> mpsc::Receiver<PanicRecord> {
+    let (queue, receiver) = mpsc::channel(QUEUED_PANICS_MAX);
+    let _already_set = QUEUE.set(queue);
+    std::panic::set_hook(Box::new(handle_panic));
+    receiver
 }
 
-fn note(panic: &PanicHookInfo<'_>) {
+fn handle_panic(panic: &PanicHookInfo<'_>) {
     let backtrace = std::backtrace::Backtrace::force_capture();
     let thread = std::thread::current();
-    let said = PanicRecord {
+    let record = PanicRecord {
         at_ms: WallTime::now().as_millis(),
-        number: NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
+        number: PANIC_COUNT.fetch_add(1, Ordering::Relaxed) + 1,
         message: in_words(panic),
         thread: thread.name().unwrap_or("?").to_owned(),
         task: worker::name().map(ToOwned::to_owned),
         backtrace: backtrace.to_string(),
     };
-    let said = said.bounded();
-    // Record it first, because the process may end at any moment.
-    flight::note_panic(&said);
+    let record = record.bounded();
+
+    // Write to the crash buffer first, because the process may end at any moment.
+    flight::note_panic(&record);
+
     // Log only one line, so that the valuable earlier lines stay in the report. The report has the
     // whole backtrace.
-    let frames = crash::frames(&said.backtrace)
+    let frames = crash::frames(&record.backtrace)
         .into_iter()
         .filter(|frame| frame.contains("ringfort::"));
     let frames = frames.take(FRAMES_LOGGED).collect::<Vec<_>>().join(" < ");
     tracing::error!(
-        thread = said.thread,
-        task = said.task,
+        thread = record.thread,
+        task = record.task,
         frames,
         "panic: {}",
-        said.message
+        record.message
     );
+
     if let Some(queue) = QUEUE.get() {
         // If the queue is full, the earlier panics are alike, and the log has this one.
-        let _full = queue.try_send(said);
+        let _full = queue.try_send(record);
     }
 }
 
@@ -71,10 +74,11 @@ fn in_words(panic: &PanicHookInfo<'_>) -> String {
     let text = text
         .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
         .unwrap_or("no message");
-    panic.location().map_or_else(
-        || text.to_owned(),
-        |at| format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()),
-    )
+
+    match panic.location() {
+        Some(at) => format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()),
+        None => text.to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -18,41 +18,46 @@ use ringfort_store::{data_dir, identity};
 
 /// A refusal with the same reason is not reported again within this time. Repeats would crowd out
 /// all other reports.
-const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
+const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Reports the refusal to peers if the directory has an identity and a peer list. Does nothing if
 /// another process holds the directory, because the node then runs regardless. Returns within
 /// [`CRASH_SENDER_BUDGET`].
-pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
-    if let Some(report) = report(data, exit, sentence) {
+pub async fn report_refusal(data: &Path, exit: Exit, message: &str) {
+    if let Some(report) = build_report(data, exit, message) {
         deliver_report(data, report).await;
     }
 }
 
-/// Like [`tell`], for a worker that ended before it held the directory and is not restarted.
+/// Works like [`report_refusal`], for a worker that ended before it held the directory and is not
+/// restarted.
 pub async fn deliver_report(data: &Path, report: Report) {
-    if report.node.0 == 0 || !may_tell(data) {
+    if report.node.0 == 0 || !may_report(data) {
         return;
     }
-    let Some(report) = kept(data, report) else {
+    let Some(report) = store_unless_repeated(data, report) else {
         return;
     };
+
     match tokio::time::timeout(CRASH_SENDER_BUDGET, crash_sender::deliver(data, &report)).await {
         Ok(Ok(_)) => {}
         Ok(Err(reason)) => {
             tracing::debug!(reason, "others could not be told why this start is refused")
         }
-        Err(_late) => tracing::debug!("others could not be told in time why this start is refused"),
+        Err(_elapsed) => {
+            tracing::debug!("others could not be told in time why this start is refused")
+        }
     }
 }
 
-fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
+fn build_report(data: &Path, exit: Exit, message: &str) -> Option<Report> {
     let who = identity::read(&data.join("identity")).ok().flatten()?;
-    if !may_tell(data) {
+    if !may_report(data) {
         return None;
     }
+
     let reason = format!(
-        "exit status {}: {}; it did not start: {sentence}",
+        "exit status {}: {}; it did not start: {message}",
         exit.code(),
         exit.means()
     );
@@ -62,40 +67,51 @@ fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
     Some(report.finish())
 }
 
-fn may_tell(data: &Path) -> bool {
+fn may_report(data: &Path) -> bool {
     data_dir::refuse_root(data).is_ok()
         && crash_sender::knows_peers(data)
         && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns what to send. `None` if peers got the same report
-/// since the node last ran.
-fn kept(data: &Path, report: Report) -> Option<Report> {
+/// Stores the report if possible, and returns what to send. Returns `None` if peers got the same
+/// report since the node last ran, and within [`REFUSAL_REPORT_INTERVAL`].
+fn store_unless_repeated(data: &Path, report: Report) -> Option<Report> {
     let crashes = Crashes::of(data);
-    let ran = crash_sender::peers_noted(data).ok()?;
-    let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
+
+    // Each worker writes the peer list after its start, so the file shows when the node last ran.
+    let peer_list = crash_sender::peer_list_metadata(data).ok()?;
+    let last_run_ms = u64::try_from(peer_list.mtime()).unwrap_or(0) * 1000;
     // A future date comes from a wrong clock, and says nothing about recent reports.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
-    let ran_ms = if ran_ms > latest_ms { 0 } else { ran_ms };
+    let last_run_ms = if last_run_ms > latest_ms {
+        0
+    } else {
+        last_run_ms
+    };
     let from_ms = report
         .at_ms
-        .saturating_sub(time::millis(REFUSAL_AGAIN))
-        .max(ran_ms);
+        .saturating_sub(time::millis(REFUSAL_REPORT_INTERVAL))
+        .max(last_run_ms);
+
     let is_same = |other: &Report| {
         other.node == report.node
             && other.fingerprint == report.fingerprint
             && (from_ms..=latest_ms).contains(&other.at_ms)
     };
-    let known = crashes
+    let earlier = crashes
         .find(&is_same, None)
         .ok()
         .and_then(|found| found.reports.into_iter().next());
-    if let Some(known) = known {
-        let waits = crashes.undelivered().contains(&known.id);
-        return crashes.read(&known.id).ok().flatten().filter(|_| waits);
+    if let Some(earlier) = earlier {
+        if !crashes.undelivered().contains(&earlier.id) {
+            return None;
+        }
+        return crashes.read(&earlier.id).ok().flatten();
     }
-    // The directory's owner could not remove files that root wrote there.
-    let is_ours = ran.uid() == rustix::process::geteuid().as_raw();
+
+    // Only the directory's owner stores the report, because it could not remove files that root
+    // wrote there.
+    let is_ours = peer_list.uid() == rustix::process::geteuid().as_raw();
     if is_ours
         && crashes
             .keep(&report)
@@ -104,15 +120,20 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
     {
         return Some(report);
     }
+
     // The report cannot be stored here, so derive a stable id by which peers recognise a repeat.
-    let again_ms = time::millis(REFUSAL_AGAIN);
-    let ran_s = ran.mtime().to_le_bytes();
-    let ran_ns = ran.mtime_nsec().to_le_bytes();
-    let digest = checksum::sha256(&[report.reason.as_bytes(), &ran_s, &ran_ns]);
-    let draw = digest
+    let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
+    let modified_s = peer_list.mtime().to_le_bytes();
+    let modified_ns = peer_list.mtime_nsec().to_le_bytes();
+    let digest = checksum::sha256(&[report.reason.as_bytes(), &modified_s, &modified_ns]);
+    let suffix = digest
         .first_chunk()
         .map_or(0, |bytes| u32::from_le_bytes(*bytes));
-    let id = CrashId::new(report.at_ms - report.at_ms % again_ms, report.node, draw);
+    let id = CrashId::new(
+        report.at_ms - report.at_ms % interval_ms,
+        report.node,
+        suffix,
+    );
     Some(Report { id, ..report })
 }
 
@@ -126,20 +147,20 @@ mod tests {
     use ringfort_store::{data_dir, identity};
 
     #[test]
-    fn a_refusal_is_told_once_for_a_reason_also_where_nothing_can_be_kept() {
+    fn a_refusal_is_reported_once_per_reason_even_if_it_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
-        let told = |sentence: &str| super::report(data, Exit::Config, sentence);
-        assert_eq!(told("no"), None, "nobody knows who it is");
+        let report_of = |message: &str| super::build_report(data, Exit::Config, message);
+        assert_eq!(report_of("no"), None, "nobody knows who it is");
         std::fs::create_dir(data.join("identity")).unwrap();
         std::fs::create_dir(data.join("blackbox")).unwrap();
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
-        assert_eq!(told("no"), None, "nobody is to be told");
+        assert_eq!(report_of("no"), None, "nobody is to be told");
         PeerList::of_one(NodeId(9), "127.0.0.1:1")
             .write(data)
             .unwrap();
-        let kept = |sentence: &str| super::kept(data, told(sentence).unwrap());
+        let kept = |message: &str| super::store_unless_repeated(data, report_of(message).unwrap());
         let first = kept("no").unwrap();
         assert_eq!(
             first.reason,
@@ -157,6 +178,6 @@ mod tests {
             again == ids(kept("no")) && again != ids(kept("other")) && again.node() == who.node
         );
         let _held = data_dir::lock(data).unwrap();
-        assert_eq!(told("no"), None, "another one runs there");
+        assert_eq!(report_of("no"), None, "another one runs there");
     }
 }

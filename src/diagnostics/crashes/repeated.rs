@@ -12,25 +12,27 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::crashes::Crashes;
 
-/// Each save rewrites the report on three machines, and an app may fail for months.
+/// The count is saved rarely, because each save rewrites the report on three machines, and an app
+/// may fail for months.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The repeats of one reported failure, and how many of them are on disk.
 #[derive(Debug)]
-pub(super) struct Followed {
+pub(super) struct TrackedRepeats {
     counter: RepeatCounter,
     saved_count: u64,
-    /// The report, until the disk has taken it.
+    /// The report, as long as it could not be stored.
     unsaved: Option<Report>,
-    tried_at: Option<Instant>,
+    last_attempt: Option<Instant>,
 }
 
-impl Followed {
+impl TrackedRepeats {
     pub(super) fn new(counter: RepeatCounter, unsaved: Option<Report>) -> Self {
         Self {
             counter,
             saved_count: 0,
             unsaved,
-            tried_at: None,
+            last_attempt: None,
         }
     }
 }
@@ -44,19 +46,22 @@ impl CrashReports {
     /// Writes each report that has changed, at most once in `interval`, and marks it for delivery.
     pub(super) async fn save_repeats(&self, interval: Duration) {
         let mut due = Vec::new();
-        self.followed.lock().retain(|id, followed| {
-            let is_final = followed.counter.is_final();
-            let count = followed.counter.count();
-            let has_changed = count > followed.saved_count || followed.unsaved.is_some();
+        self.tracked_repeats.lock().retain(|id, tracked| {
+            let is_final = tracked.counter.is_final();
+            let count = tracked.counter.count();
+            let has_changed = count > tracked.saved_count || tracked.unsaved.is_some();
             if has_changed
-                && (is_final || followed.tried_at.is_none_or(|at| at.elapsed() >= interval))
+                && (is_final
+                    || tracked
+                        .last_attempt
+                        .is_none_or(|at| at.elapsed() >= interval))
             {
-                followed.tried_at = Some(time::mono());
+                tracked.last_attempt = Some(time::mono());
                 due.push((
                     id.clone(),
-                    followed.unsaved.clone(),
+                    tracked.unsaved.clone(),
                     count,
-                    followed.counter.last_ms(),
+                    tracked.counter.last_ms(),
                 ));
             }
             !is_final
@@ -72,10 +77,10 @@ impl CrashReports {
 
             match saving.await {
                 Ok(()) => {
-                    self.followed
-                        .lock()
-                        .entry(id)
-                        .and_modify(|it| (it.saved_count, it.unsaved) = (count, None));
+                    if let Some(tracked) = self.tracked_repeats.lock().get_mut(&id) {
+                        tracked.saved_count = count;
+                        tracked.unsaved = None;
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, id = id.as_str(), "the repeats of a crash could not be saved")
@@ -92,10 +97,11 @@ fn save(
     repeats: u64,
     last_ms: u64,
 ) -> io::Result<()> {
-    // Newer reports may have evicted it.
+    // Newer reports may have evicted this one, and then it is not stored again.
     let Some(report) = crashes.read(id)?.or(unsaved) else {
         return Ok(());
     };
+
     let repeated_at = (repeats > 0).then(|| time::rfc3339(last_ms));
     crashes.keep(&Report {
         repeats,

@@ -34,19 +34,19 @@ pub const STACK_BUFFER: &str = "_RINGFORT_STACKS";
 /// The name of the async runtime's threads.
 pub const RUNTIME_THREAD: &str = "worker";
 
-/// Threads of a hung worker that are asked for a snapshot. Their slots take at most 17 MiB.
+/// At most this many threads of a hung worker take a snapshot. Their slots take at most 17 MiB.
 const THREADS_MAX: usize = 128;
 /// The smallest page size. Memory is mapped or unmapped in whole pages.
 const PAGE_BYTES: usize = 4096;
-/// Bytes copied from one stack. A deeper stack loses its outer frames.
+/// This many bytes are copied from one stack. A deeper stack loses its outer frames.
 const STACK_BYTES: usize = 128 * 1024;
 const SLOT_BYTES: u64 = (PAGE_BYTES + STACK_BYTES) as u64;
 const NAME_OFFSET: u64 = 64;
-/// `TASK_COMM_LEN` of the kernel.
+/// The length of a thread's name, which is `TASK_COMM_LEN` in the kernel.
 const NAME_BYTES: usize = 16;
 
-/// Enough for an overloaded machine. It bounds the delay of a restart when the disk with the binary
-/// hangs.
+/// The timeout is long enough for an overloaded machine. It bounds the delay of a restart when the
+/// disk with the binary hangs.
 const UNWIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The supervisor's side of the stack buffer.
@@ -87,17 +87,16 @@ struct Registers {
     lr: u64,
 }
 
-struct Header {
+struct SnapshotHeader {
     thread_id: i32,
     signal: i32,
-    /// Another process sent the signal, so the kernel may have chosen any thread.
+    /// Whether another process sent the signal. The kernel may then have chosen any thread.
     is_external: bool,
     registers: Registers,
 }
 
-/// An unwound snapshot.
-struct Stack {
-    header: Header,
+struct UnwoundStack {
+    header: SnapshotHeader,
     thread_name: String,
     functions: Vec<String>,
 }
@@ -157,8 +156,8 @@ impl StackBuffer {
         started
     }
 
-    /// The backtrace of a worker that `exit_signal` has ended. Empty for a signal that it does not
-    /// catch.
+    /// Returns the backtrace of a worker that `exit_signal` has ended. It is empty for a signal
+    /// that the worker does not catch.
     pub fn after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
         if !handler::FATAL_SIGNALS.contains(&exit_signal) {
             return Ok(Backtrace::default());
@@ -178,12 +177,12 @@ impl StackBuffer {
         };
         Ok(Backtrace {
             thread: Some(format!("{}{note}", stack.thread_name)),
-            lines: numbered(&stack.functions),
+            lines: number_frames(&stack.functions),
             is_external: stack.header.is_external,
         })
     }
 
-    /// The backtraces of the threads that [`request_snapshots`] has asked, with a stuck one first.
+    /// Returns the backtraces of the `threads` from [`request_snapshots`], with a stuck one first.
     pub fn during_hang(&self, threads: &[Thread]) -> io::Result<Backtrace> {
         let stacks = self.unwind_with_timeout()?;
         let functions_of = |thread: &Thread| {
@@ -200,7 +199,7 @@ impl StackBuffer {
         ))
     }
 
-    fn unwind_with_timeout(&self) -> io::Result<Vec<Stack>> {
+    fn unwind_with_timeout(&self) -> io::Result<Vec<UnwoundStack>> {
         let file = Arc::clone(&self.0);
         run_with_timeout(move || unwind_all(&file))
     }
@@ -215,14 +214,14 @@ impl StackCopy {
         }
     }
 
-    /// Reads the binary, so call it on a blocking thread.
+    /// Unwinds the copy. This reads the binary, so call it on a blocking thread.
     pub(super) fn unwind(self) -> io::Result<Backtrace> {
         let functions = run_with_timeout(move || {
             let binary = unwind::open_binary()?;
             Ok(unwind::Unwinder::new(&binary)?.functions(&self))
         })?;
         Ok(Backtrace {
-            lines: numbered(&functions),
+            lines: number_frames(&functions),
             ..Backtrace::default()
         })
     }
@@ -245,7 +244,7 @@ fn run_with_timeout<T: Send + 'static>(
 }
 
 impl Backtrace {
-    /// Says in the report why it has no frames.
+    /// Returns a backtrace whose only line explains why it has no frames.
     pub fn unavailable(error: io::Error) -> Self {
         Self {
             lines: vec![format!("no stack: {error}")],
@@ -286,7 +285,7 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
     }
 }
 
-impl Header {
+impl SnapshotHeader {
     fn encode(&self) -> [[u8; 8]; 7] {
         let Registers { pc, sp, fp, lr } = self.registers;
         let [thread_id, signal] =
@@ -303,9 +302,9 @@ impl Header {
         .map(u64::to_ne_bytes)
     }
 
-    /// `None` for an unused slot.
-    fn decode(words: [[u8; 8]; 7]) -> Option<Self> {
-        let [thread_id, signal, is_external, pc, sp, fp, lr] = words.map(u64::from_ne_bytes);
+    /// Returns `None` for an unused slot.
+    fn decode(encoded: [[u8; 8]; 7]) -> Option<Self> {
+        let [thread_id, signal, is_external, pc, sp, fp, lr] = encoded.map(u64::from_ne_bytes);
         Some(Self {
             thread_id: i32::try_from(thread_id).ok().filter(|id| *id != 0)?,
             signal: i32::try_from(signal).ok()?,
@@ -315,22 +314,22 @@ impl Header {
     }
 }
 
-/// The lowest address of a snapshot. A function may keep registers in the red zone below the stack
-/// pointer.
+/// Returns the lowest address of a snapshot. It includes the red zone below the stack pointer,
+/// where a function may keep registers.
 fn stack_start(sp: u64) -> u64 {
     const RED_ZONE_BYTES: u64 = 128;
     sp.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1)
 }
 
-fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
+fn unwind_all(file: &File) -> io::Result<Vec<UnwoundStack>> {
     let binary = unwind::open_binary()?;
     let unwinder = unwind::Unwinder::new(&binary)?;
 
     let mut stacks = Vec::new();
     for offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
-        let mut words = [[0; 8]; 7];
-        file.read_exact_at(words.as_flattened_mut(), offset)?;
-        let Some(header) = Header::decode(words) else {
+        let mut encoded = [[0; 8]; 7];
+        file.read_exact_at(encoded.as_flattened_mut(), offset)?;
+        let Some(header) = SnapshotHeader::decode(encoded) else {
             continue;
         };
 
@@ -344,7 +343,7 @@ fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
             memory,
         };
 
-        stacks.push(Stack {
+        stacks.push(UnwoundStack {
             thread_name: String::from_utf8_lossy(&name)
                 .trim_end_matches('\0')
                 .to_owned(),
@@ -357,7 +356,7 @@ fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
 
 /// Lists all threads, because any of them may hold the lock that the first one waits for.
 fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
-    threads.sort_by_key(|(thread, functions)| rank(thread, functions));
+    threads.sort_by_key(|(thread, functions)| hang_rank(thread, functions));
 
     let mut backtrace = Backtrace::default();
     while let Some(&(thread, functions)) = threads.first() {
@@ -380,7 +379,7 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
                     .to_owned(),
             );
         }
-        backtrace.lines.extend(numbered(functions));
+        backtrace.lines.extend(number_frames(functions));
     }
     backtrace
 }
@@ -388,7 +387,7 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
 /// Sorts the likely cause of a hang first. No task has been polled for seconds, so a runtime thread
 /// that is inside our code is stuck. Among those, one that spins or waits for a disk probably
 /// blocks those that sleep.
-fn rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
+fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep
         && !functions
@@ -399,7 +398,7 @@ fn rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
 }
 
 /// Numbers frames as the backtrace of a panic does.
-fn numbered(functions: &[String]) -> Vec<String> {
+fn number_frames(functions: &[String]) -> Vec<String> {
     functions
         .iter()
         .enumerate()

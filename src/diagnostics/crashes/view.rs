@@ -18,7 +18,7 @@ use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Enough for the reports of every node of a large cluster.
+/// At most this many reports are listed, which is enough for every node of a large cluster.
 const SHOWN_MAX: usize = 5000;
 
 /// The summary of a report, and the nodes that store it.
@@ -40,9 +40,9 @@ pub struct SilentNode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Crashes")]
 pub struct CrashesView {
-    /// Newest first.
+    /// The reports, newest first.
     pub crashes: Vec<CrashView>,
-    /// Reports that only these nodes store are missing.
+    /// The nodes that did not respond in full. Reports that only they store may be missing.
     pub unheard: Vec<SilentNode>,
     /// Report files on this node that cannot be read.
     pub damaged: Vec<String>,
@@ -54,15 +54,15 @@ pub struct CrashQuery {
     pub kind: Option<Kind>,
     /// The number or name of a node.
     pub node: Option<String>,
-    /// Wall milliseconds.
+    /// The earliest time of a crash, in milliseconds since 1970.
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
     pub search: CrashSearch,
 }
 
 impl CrashQuery {
-    /// Whether the summary matches. `search` is not checked here.
-    pub(crate) fn takes(&self, crash: &Short) -> bool {
+    /// Returns whether the summary matches. `search` is not checked here.
+    pub(crate) fn matches(&self, crash: &Short) -> bool {
         let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
         self.kind.is_none_or(|kind| crash.kind == kind)
             && self
@@ -79,7 +79,7 @@ impl CrashReports {
         self.matching(&CrashQuery::default()).await
     }
 
-    /// The latest report since then of a machine's process that has ended.
+    /// Returns the latest report since `since_ms` of a failure that ended a machine's process.
     pub(crate) async fn latest_crash(&self, since_ms: u64) -> Option<Short> {
         const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
@@ -91,26 +91,27 @@ impl CrashReports {
             ..CrashQuery::default()
         };
 
-        let own = self.local_reports_since(since_ms);
+        let local = self.local_reports_since(since_ms);
         // In a small cluster each machine has a copy of every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
             self.cluster
-                .ask_all(Question::CrashesSince(since_ms), DIAGNOSIS_TIMEOUT, own)
+                .ask_all(Question::CrashesSince(since_ms), DIAGNOSIS_TIMEOUT, local)
                 .await
                 .0
                 .concat()
         } else {
-            own.await
+            local.await
         };
 
         // Times in RFC 3339 and UTC sort as text.
         reports
             .into_iter()
-            .filter(|it| it.fatal && query.takes(it))
+            .filter(|it| it.fatal && query.matches(it))
             .max_by(|one, other| one.at.cmp(&other.at))
     }
 
-    /// Reads no older report, so its cost does not grow with the stored ones.
+    /// Returns this node's stored reports since `since_ms`. It reads no older ones, so its cost
+    /// does not grow with their number.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
         let (files, doing) = (self.crash_files(), "listing crash reports");
         let list = move || {
@@ -124,6 +125,7 @@ impl CrashReports {
             .unwrap_or_default()
     }
 
+    /// Collects the reports that match `query` from all nodes.
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
         let request = match &query.search {
             CrashSearch {
@@ -132,66 +134,65 @@ impl CrashReports {
             } => DiagnosisRequest::Crashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
-        let own = async {
+        let local = async {
             if let DiagnosisRequest::FindCrashes(search) = &request {
                 return self.search_crashes(search).await;
             }
             self.find_crashes().await
         };
+
         let mut found = BTreeMap::<CrashId, CrashView>::new();
-        let mut unheard = Vec::new();
-        for said in self.cluster.diagnose_all(&request, own).await {
-            let reports = match said.found {
+        let mut silent = Vec::new();
+        for response in self.cluster.diagnose_all(&request, local).await {
+            let node = response.node;
+            let mut mark_silent = |reason: &str| {
+                silent.push(SilentNode {
+                    node,
+                    reason: reason.to_owned(),
+                });
+            };
+            let reports = match response.found {
                 Ok(DiagnosisResponse::Crashes(reports)) => reports,
                 Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
                     if cut {
-                        let reason = "it has too many reports to look through in time: older ones are missing";
-                        unheard.push(SilentNode {
-                            node: said.node,
-                            reason: reason.to_owned(),
-                        });
+                        mark_silent(
+                            "it has too many reports to look through in time: older ones are missing",
+                        );
                     }
                     reports
                 }
                 Ok(DiagnosisResponse::Refused(_)) => {
-                    unheard.push(SilentNode {
-                        node: said.node,
-                        reason: "too many look at once there".to_owned(),
-                    });
+                    mark_silent("too many look at once there");
                     continue;
                 }
                 Ok(_) => {
-                    unheard.push(SilentNode {
-                        node: said.node,
-                        reason: "its answer is not understood".to_owned(),
-                    });
+                    mark_silent("its answer is not understood");
                     continue;
                 }
                 Err(reason) => {
-                    unheard.push(SilentNode {
-                        node: said.node,
-                        reason: reason.to_owned(),
-                    });
+                    mark_silent(reason);
                     continue;
                 }
             };
-            let meant = reports
+
+            let summaries = reports
                 .iter()
                 .take(SHOWN_MAX)
                 .filter_map(|short| Short::parse(&short.0));
-            for crash in meant.filter(|crash| query.takes(crash)) {
-                let first = || CrashView {
+            for crash in summaries.filter(|crash| query.matches(crash)) {
+                let new_view = || CrashView {
                     crash: crash.clone(),
                     kept_on: Vec::new(),
                 };
-                let view = found.entry(crash.id.clone()).or_insert_with(first);
-                view.kept_on.push(said.node);
-                // A replica may have missed the last count.
+                let view = found.entry(crash.id.clone()).or_insert_with(new_view);
+                view.kept_on.push(node);
+                // A copy may have missed the last update of the count, so the highest count wins.
                 if crash.repeats > view.crash.repeats {
                     view.crash = crash;
                 }
             }
         }
+
         let damaged = crashes::list(self.disk.dir())
             .await
             .map(|listing| listing.damaged)
@@ -201,21 +202,25 @@ impl CrashReports {
         found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
         CrashesView {
             crashes: found.into_iter().rev().take(SHOWN_MAX).collect(),
-            unheard,
+            unheard: silent,
             damaged,
         }
     }
 
-    /// A whole report, from any node that stores it. [`NodeError::NotFound`] if no node that
-    /// answers has it.
+    /// Returns a whole report from any node that stores it. Fails with [`NodeError::NotFound`] if
+    /// no node that responds has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
         let missing = || NodeError::NotFound {
             what: "crash report",
             name: id.to_owned(),
         };
         let id = CrashId::parse(id).ok_or_else(missing)?;
-        let mut answers = vec![Ok(self.find_crash(id.as_str()).await)];
-        if !matches!(answers.as_slice(), [Ok(DiagnosisResponse::Crash(Some(_)))]) {
+
+        let mut responses = vec![Ok(self.find_crash(id.as_str()).await)];
+        if !matches!(
+            responses.as_slice(),
+            [Ok(DiagnosisResponse::Crash(Some(_)))]
+        ) {
             let all = self
                 .cluster
                 .diagnose_all(
@@ -225,15 +230,13 @@ impl CrashReports {
                     self.find_crash(id.as_str()),
                 )
                 .await;
-            answers.extend(all.into_iter().map(|said| said.found));
+            responses.extend(all.into_iter().map(|response| response.found));
         }
-        let reports = answers.into_iter().filter_map(|answer| match answer {
+
+        let mut reports = responses.into_iter().filter_map(|response| match response {
             Ok(DiagnosisResponse::Crash(Some(report))) => Report::parse(&report.0).ok(),
             Ok(_) | Err(_) => None,
         });
-        reports
-            .into_iter()
-            .find(|report| report.id == id)
-            .ok_or_else(missing)
+        reports.find(|report| report.id == id).ok_or_else(missing)
     }
 }

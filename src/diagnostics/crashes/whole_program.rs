@@ -1,4 +1,4 @@
-//! The report about a release that died together with its supervisor. The launcher knows only its
+//! Reports a release that died together with its supervisor. The launcher knows only its exit
 //! status and its output.
 
 use std::os::unix::process::ExitStatusExt;
@@ -14,7 +14,7 @@ use ringfort_observe::crash::Kind;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::identity;
 
-/// Bytes of the last output line that the reason quotes.
+/// The reason quotes at most this many bytes of the last output line.
 const LAST_LINE_BYTES: usize = 200;
 
 /// Stores a report for the next worker to deliver, and returns its reason.
@@ -22,27 +22,27 @@ pub fn report(
     data: &Path,
     release: &str,
     status: ExitStatus,
-    lived: Duration,
+    uptime: Duration,
     output: Vec<String>,
 ) -> String {
     let log: Vec<String> = output
         .iter()
-        .map(|line| without_code(&classify::plain(line)))
+        .map(|line| redact_setup_code(&classify::strip_colours(line)))
         .collect();
-    let (kind, how) = status
-        .signal()
-        .map_or((Kind::Exit, status.to_string()), |signal| {
-            (Kind::Signal, crash::signal_in_words(signal))
-        });
-    let last = log
+
+    let (kind, status_text) = match status.signal() {
+        Some(signal) => (Kind::Signal, crash::signal_in_words(signal)),
+        None => (Kind::Exit, status.to_string()),
+    };
+    let last_line = log
         .iter()
         .rfind(|line| !line.is_empty())
         .map(|line| crash::line(line.clone(), LAST_LINE_BYTES));
-    let reason = format!(
-        "{how}{}",
-        last.map(|last| format!("; its last output: {last}"))
-            .unwrap_or_default()
-    );
+    let reason = match last_line {
+        Some(last_line) => format!("{status_text}; its last output: {last_line}"),
+        None => status_text,
+    };
+
     let Ok(Some(who)) = identity::read(&data.join("identity")) else {
         return reason;
     };
@@ -54,7 +54,8 @@ pub fn report(
         return reason;
     };
     (report.name, report.release, report.build) = (who.name, release.to_owned(), String::new());
-    report.uptime_ms = time::millis(lived);
+    report.uptime_ms = time::millis(uptime);
+
     let crashes = Crashes::of(data);
     let report = report.finish();
     if let Err(error) = crashes
@@ -66,10 +67,10 @@ pub fn report(
     reason
 }
 
-/// The code for the first user must appear only on standard error.
-fn without_code(line: &str) -> String {
-    line.split_once(" code=").map_or_else(
-        || line.to_owned(),
-        |(before, _)| format!("{before} code=(not written)"),
-    )
+/// Removes the code that creates the first user, which must appear only on standard error.
+fn redact_setup_code(line: &str) -> String {
+    match line.split_once(" code=") {
+        Some((before, _)) => format!("{before} code=(not written)"),
+        None => line.to_owned(),
+    }
 }

@@ -1,5 +1,6 @@
-//! What a repair gives up, in terms of buckets and keys. Each loss is on disk before the step that
-//! causes it, so a repair that is interrupted and repeated still reports all of them.
+//! Describes what a repair gives up, in terms of buckets and keys. Each loss is recorded on disk
+//! before the step that causes it, so a repair that is interrupted and repeated still reports all
+//! of them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,35 +16,35 @@ use ringfort_store::data_dir;
 use ringfort_store::gaps::{Extent, Gap};
 use ringfort_store::repair::journal::LostWrites;
 
-/// The report of a repair that has not ended, in the data directory.
-const UNFINISHED: &str = "repair.json";
+/// This file in the data directory holds the report until the repair ends.
+const UNFINISHED_REPORT_FILE: &str = "repair.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Loss {
-    /// The last write of this key. It is absent, or has an older value.
+    /// The last write of this key is lost. The key is absent, or has an older value.
     Key {
         bucket: String,
         part_of: Option<String>,
         key: String,
     },
-    /// Keys of a bucket whose names are unknown.
+    /// Some keys of a bucket are lost, and their names are unknown.
     Keys {
         bucket: String,
         /// The user's bucket that an internal one belongs to.
         part_of: Option<String>,
         partitions: BTreeSet<u8>,
-        /// At most so many are absent. `None` if that is unknown.
+        /// The upper bound of the absent keys, or `None` if it is unknown.
         missing: Option<u64>,
         /// Whether keys may have older values, and deleted ones may be back.
         may_be_outdated: bool,
     },
-    /// Writes to any bucket in this time.
+    /// Writes to any bucket in this period may be lost.
     Writes {
         after: Option<String>,
         before: Option<String>,
     },
-    /// A part of the control state.
+    /// A part of the control state is lost.
     Control { text: String },
 }
 
@@ -70,7 +71,8 @@ impl Loss {
         }
     }
 
-    /// One loss for each bucket that has gaps. Those of single keys are left to [`Self::of_key`].
+    /// Returns one loss for each bucket that has gaps. Gaps of single keys are left to
+    /// [`Self::of_key`].
     pub(super) fn of_gaps(state: &State, gaps: &[Gap]) -> Vec<Self> {
         let of_bucket = |(name, bucket): (&String, &Bucket)| {
             let ranges = gaps.iter().filter(|gap| gap.extent != Extent::OneKey);
@@ -97,7 +99,7 @@ impl Loss {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let described = |bucket: &str, part_of: &Option<String>| match part_of {
+        let describe_bucket = |bucket: &str, part_of: &Option<String>| match part_of {
             Some(owner) => format!("`{bucket}`, a part of `{owner}`"),
             None => format!("`{bucket}`"),
         };
@@ -111,7 +113,7 @@ impl fmt::Display for Loss {
                 write!(
                     f,
                     "the last write of key `{key}` in bucket {}",
-                    described(bucket, part_of)
+                    describe_bucket(bucket, part_of)
                 )
             }
             Self::Keys {
@@ -121,14 +123,14 @@ impl fmt::Display for Loss {
                 missing,
                 may_be_outdated,
             } => {
-                let count = missing.map_or_else(
-                    || "an unknown number of".to_owned(),
-                    |count| format!("up to {count}"),
-                );
+                let count = match missing {
+                    Some(count) => format!("up to {count}"),
+                    None => "an unknown number of".to_owned(),
+                };
                 write!(
                     f,
                     "{count} keys of bucket {}, in {} of its 256 partitions",
-                    described(bucket, part_of),
+                    describe_bucket(bucket, part_of),
                     partitions.len()
                 )?;
                 if *may_be_outdated {
@@ -175,20 +177,20 @@ impl fmt::Display for Loss {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairReport {
     pub lost: Vec<Loss>,
-    /// What was done besides, and what happens next.
+    /// What else the repair did, and what happens next.
     pub notes: Vec<String>,
 }
 
 /// The report of a repair that is under way.
-pub(super) struct Ledger {
+pub(super) struct RepairLedger {
     path: PathBuf,
     report: RepairReport,
 }
 
-impl Ledger {
+impl RepairLedger {
     /// Continues the report of an interrupted repair, if there is one.
     pub fn open(data: &Path) -> io::Result<Self> {
-        let path = data.join(UNFINISHED);
+        let path = data.join(UNFINISHED_REPORT_FILE);
         let report = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| RepairReport {
                 lost: Vec::new(),
@@ -203,23 +205,20 @@ impl Ledger {
     }
 
     pub fn is_unfinished(data: &Path) -> bool {
-        data.join(UNFINISHED).exists()
+        data.join(UNFINISHED_REPORT_FILE).exists()
     }
 
-    /// Adds losses durably. A repeated step finds the same ones again.
+    /// Adds losses durably. It skips those that an earlier call recorded, because a repeated step
+    /// finds the same ones again.
     pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
-        let known = self.report.lost.len();
+        let earlier_count = self.report.lost.len();
         for loss in losses {
-            if !self
-                .report
-                .lost
-                .iter()
-                .take(known)
-                .any(|earlier| *earlier == loss)
-            {
+            let mut earlier = self.report.lost.iter().take(earlier_count);
+            if !earlier.any(|other| *other == loss) {
                 self.report.lost.push(loss);
             }
         }
+
         data_dir::write_whole(&self.path, &serde_json::to_vec_pretty(&self.report)?)
     }
 
@@ -231,12 +230,12 @@ impl Ledger {
         self.report.lost.len()
     }
 
-    /// Ends the repair, but only after `show` has delivered the report. It stays in the data
-    /// directory under another name.
+    /// Ends the repair, but only after `show` has delivered the report. The report stays in the
+    /// data directory under another name.
     pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
-        let kept = data_dir::aside_name(&self.path);
-        self.note(format!("this report is kept as {}", kept.display()));
+        let final_path = data_dir::aside_name(&self.path);
+        self.note(format!("this report is kept as {}", final_path.display()));
 
         let shown = show(&self.report);
         data_dir::set_aside(&self.path)?;
@@ -246,7 +245,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ledger, Loss, UNFINISHED};
+    use super::{Loss, RepairLedger, UNFINISHED_REPORT_FILE};
 
     const GOLDEN: &str = r#"{"lost": [
         {"kind": "key", "bucket": "b", "part_of": null, "key": "k"},
@@ -258,10 +257,10 @@ mod tests {
     #[test]
     fn the_golden_report_is_continued_and_stays_unfinished_until_it_is_shown() {
         let data = tempfile::tempdir().unwrap();
-        std::fs::write(data.path().join(UNFINISHED), GOLDEN).unwrap();
+        std::fs::write(data.path().join(UNFINISHED_REPORT_FILE), GOLDEN).unwrap();
         let golden: serde_json::Value = serde_json::from_str(GOLDEN).unwrap();
 
-        let mut ledger = Ledger::open(data.path()).unwrap();
+        let mut ledger = RepairLedger::open(data.path()).unwrap();
         ledger
             .record([Loss::Control {
                 text: "entries 4 to 4".to_owned(),
@@ -270,11 +269,11 @@ mod tests {
         let shown = ledger.finish(|report| {
             (
                 serde_json::json!(report.lost),
-                Ledger::is_unfinished(data.path()),
+                RepairLedger::is_unfinished(data.path()),
             )
         });
 
         assert_eq!(shown.unwrap(), (golden["lost"].clone(), true));
-        assert!(!Ledger::is_unfinished(data.path()));
+        assert!(!RepairLedger::is_unfinished(data.path()));
     }
 }

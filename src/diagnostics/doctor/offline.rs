@@ -1,11 +1,11 @@
-//! The doctor of a stopped node checks its directory without changing it. [`super::repair`] gives
-//! up what is lost.
+//! Checks the directory of a stopped node without changing it. [`super::repair`] gives up what is
+//! lost.
 
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use crate::doctor::losses::Ledger;
-use crate::doctor::{Check, DamagedKey, Examination, Tally, Verdict};
+use crate::doctor::losses::RepairLedger;
+use crate::doctor::{Check, DamageTally, DamagedKey, Examination, Verdict};
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_control::recover;
 use ringfort_proto::control::State;
@@ -20,7 +20,7 @@ use ringfort_store::partition::open::checkpoint_of;
 use ringfort_store::repair::{self, IndexFit};
 use ringfort_store::{identity, memory, space};
 
-/// What an operator types to give up the lost data.
+/// An operator types this phrase to give up the lost data.
 pub const CONFIRMATION: &str = "accept loss";
 
 const JOURNAL_ADVICE: &str = "A member of a cluster repairs this when it starts. Otherwise restore a backup, or run \
@@ -45,51 +45,52 @@ pub fn failed(error: impl std::fmt::Display) -> OfflineError {
 pub enum CheckStep<'a> {
     /// The check of this part begins.
     Begins(&'static str),
-    /// A group or an object was read.
+    /// A group of the journal or a stored object was read.
     Read,
     Done(&'a Check),
 }
 
-/// Observes an examination. `Break` ends it soon after.
-pub(crate) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
+/// Receives the progress of an examination. If it returns `Break`, the examination ends soon after.
+pub(crate) type ProgressCallback<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 
-/// Checks a data directory. Changes nothing.
+/// Checks a data directory without changing it.
 pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
     let dir = hold(data)?;
-    Ok(examine_held(dir.path(), &mut |_seen| {
+    Ok(examine_held(dir.path(), &mut |_step| {
         ControlFlow::Continue(())
     }))
 }
 
-/// Like [`examine`], for a caller that holds the lock.
-pub fn examine_held(data: &Path, watch: &mut Watch<'_>) -> Examination {
-    let mut examining = Examining {
-        watch,
+/// Works like [`examine`], for a caller that holds the directory's lock.
+pub fn examine_held(data: &Path, on_progress: &mut ProgressCallback<'_>) -> Examination {
+    let mut examiner = Examiner {
+        on_progress,
         checks: Vec::new(),
         stopped: false,
     };
-    let damaged = examining.run(data);
-    if examining.stopped {
+    let damaged = examiner.run(data);
+
+    if examiner.stopped {
         let unfinished = "not everything was read: the examination was ended before; what is named was found until then";
-        examining.checks.push(Check::warn("unfinished", unfinished));
+        examiner.checks.push(Check::warn("unfinished", unfinished));
     }
     Examination {
-        checks: examining.checks,
+        checks: examiner.checks,
         damaged,
     }
 }
 
-struct Examining<'w, 'a> {
-    watch: &'w mut Watch<'a>,
+struct Examiner<'w, 'a> {
+    on_progress: &'w mut ProgressCallback<'a>,
     checks: Vec<Check>,
     stopped: bool,
 }
 
-impl Examining<'_, '_> {
+impl Examiner<'_, '_> {
     fn run(&mut self, data: &Path) -> Vec<DamagedKey> {
         let identity = match identity::read(&data.join("identity")) {
             Ok(Some(identity)) => {
-                self.done(Check::ok(
+                self.add_check(Check::ok(
                     "identity",
                     format!("node {} of cluster {}", identity.node, identity.cluster),
                 ));
@@ -97,67 +98,73 @@ impl Examining<'_, '_> {
             }
             Ok(None) => None,
             Err(error) => {
-                self.done(Check::fail("identity", error.to_string()));
+                self.add_check(Check::fail("identity", error.to_string()));
                 return Vec::new();
             }
         };
         if !identity.as_ref().is_some_and(|identity| identity.born) {
-            self.done(Check::warn(
+            self.add_check(Check::warn(
                 "identity",
                 "no node was fully born here; `ringfort run` does it",
             ));
             return Vec::new();
         }
         if let Err(error) = identity::peer::check(&data.join("identity")) {
-            self.done(Check::fail(
+            self.add_check(Check::fail(
                 "identity",
                 format!("{error}. {IDENTITY_ADVICE}"),
             ));
         }
-        self.done(check_space(data));
-        self.begins("control");
+
+        self.add_check(check_space(data));
+
+        self.begin_part("control");
         let control = recover::examine(&data.join("control"));
-        self.done(check_journal(
+        self.add_check(check_journal(
             "control",
             control.as_ref().map(|(_, report)| report),
         ));
         let state = control.map_or_else(|_damaged| State::default(), |(state, _)| state);
-        let last_group = self.journal(&data.join("journal"));
+
+        let last_group = self.examine_journal(&data.join("journal"));
         if self.stopped {
             return Vec::new();
         }
-        self.done(match MarksFile::open(&data.join("journal")) {
+
+        self.add_check(match MarksFile::open(&data.join("journal")) {
             Ok(_) => Check::ok("marks", "whole".to_owned()),
             Err(error) => Check::fail("marks", error.to_string()),
         });
         match memory::read(&data.join("journal")).map(|known| known?.loss) {
             Ok(None) => {}
-            Ok(Some(loss)) => self.done(Check::warn(
+            Ok(Some(loss)) => self.add_check(Check::warn(
                 "recovery",
                 format!("unfinished; it began because {}", loss.why),
             )),
-            Err(error) => self.done(Check::fail("recovery", error.to_string())),
+            Err(error) => self.add_check(Check::fail("recovery", error.to_string())),
         }
-        if Ledger::is_unfinished(data) {
-            self.done(Check::warn(
+        if RepairLedger::is_unfinished(data) {
+            self.add_check(Check::warn(
                 "repair",
                 "a repair was interrupted; `ringfort doctor --accept-loss` completes it",
             ));
         }
-        self.objects(data, &state, last_group)
+
+        self.examine_objects(data, &state, last_group)
     }
 
-    /// Returns its last group, if it is intact.
-    fn journal(&mut self, dir: &Path) -> Option<u64> {
-        self.begins("journal");
+    /// Checks the journal, and returns the number of its last group if it is intact.
+    fn examine_journal(&mut self, dir: &Path) -> Option<u64> {
+        self.begin_part("journal");
         let examined = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
-            self.read().map_err(|source| JournalError::Io {
+            self.notify_read().map_err(|source| JournalError::Io {
                 doing: "examining",
                 source,
             })
         });
+
         if !self.stopped {
-            self.done(check_journal(
+            self.add_check(check_journal(
                 "journal",
                 examined.as_ref().map(|(_, report)| report),
             ));
@@ -165,19 +172,24 @@ impl Examining<'_, '_> {
         examined.ok().map(|(_, report)| report.last)
     }
 
-    fn objects(&mut self, data: &Path, state: &State, last_group: Option<u64>) -> Vec<DamagedKey> {
-        self.begins("index");
+    fn examine_objects(
+        &mut self,
+        data: &Path,
+        state: &State,
+        last_group: Option<u64>,
+    ) -> Vec<DamagedKey> {
+        self.begin_part("index");
         let (journal, index) = (data.join("journal"), data.join("index"));
-        let mut tally = Tally::new();
+        let mut tally = DamageTally::new();
         let examined = directory::examine(&index, checkpoint_of(&journal), &mut |key, object| {
-            tally.object(state, key, object);
-            self.read().map_err(|error| IndexError::Io {
+            tally.check_object(state, key, object);
+            self.notify_read().map_err(|error| IndexError::Io {
                 detail: error.to_string(),
             })
         });
 
         match Gaps::open(&index) {
-            Ok(gaps) => tally.gaps(state, &gaps.all()),
+            Ok(gaps) => tally.add_gaps(state, &gaps.all()),
             Err(error) => tally
                 .unreadable
                 .push(format!("the record of lost keys ({error})")),
@@ -185,38 +197,39 @@ impl Examining<'_, '_> {
 
         let has_read_objects = !matches!(examined, Ok(Examined::DamagedTables(_)));
         match examined {
-            Ok(Examined::DamagedTables(tables)) => self.done(check_tables(&tables)),
+            Ok(Examined::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
             Ok(intact @ Examined::Intact { .. }) => {
                 match last_group.map(|last_group| {
                     repair::compare_positions(&journal, &index, &intact, last_group)
                 }) {
                     None | Some(Ok(IndexFit::Current)) => {}
                     Some(Ok(IndexFit::JournalIsOlder(error))) => {
-                        self.done(Check::fail("journal", error.to_string()))
+                        self.add_check(Check::fail("journal", error.to_string()))
                     }
                     Some(Ok(IndexFit::IndexIsOlder)) => tally
                         .unreadable
                         .push("all that this older index lacks".to_owned()),
-                    Some(Err(error)) => self.done(Check::fail("journal", error.to_string())),
+                    Some(Err(error)) => self.add_check(Check::fail("journal", error.to_string())),
                 }
             }
-            Err(_ended) if self.stopped => {}
+            Err(_interrupted) if self.stopped => {}
             Err(error) => tally.unreadable.push(format!("the index ({error})")),
         }
 
-        let (objects, damaged) = tally.check();
+        let (objects, damaged) = tally.into_check();
         if has_read_objects || objects.verdict != Verdict::Ok {
-            self.done(objects);
+            self.add_check(objects);
         }
         damaged
     }
 
-    fn begins(&mut self, part: &'static str) {
-        self.stopped |= (self.watch)(CheckStep::Begins(part)).is_break();
+    fn begin_part(&mut self, part: &'static str) {
+        self.stopped |= (self.on_progress)(CheckStep::Begins(part)).is_break();
     }
 
-    fn read(&mut self) -> std::io::Result<()> {
-        self.stopped |= (self.watch)(CheckStep::Read).is_break();
+    /// Reports progress. Fails once the callback has stopped the examination, which ends the scan.
+    fn notify_read(&mut self) -> std::io::Result<()> {
+        self.stopped |= (self.on_progress)(CheckStep::Read).is_break();
         if self.stopped {
             Err(std::io::ErrorKind::Interrupted.into())
         } else {
@@ -224,8 +237,8 @@ impl Examining<'_, '_> {
         }
     }
 
-    fn done(&mut self, check: Check) {
-        self.stopped |= (self.watch)(CheckStep::Done(&check)).is_break();
+    fn add_check(&mut self, check: Check) {
+        self.stopped |= (self.on_progress)(CheckStep::Done(&check)).is_break();
         self.checks.push(check);
     }
 }
@@ -238,6 +251,7 @@ pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
             data.display()
         )));
     }
+
     DataDir::open(data).map_err(|error| match error {
         DataDirError::InUse { .. } => OfflineError::InUse,
         other @ (DataDirError::NotOurs { .. } | DataDirError::Io { .. }) => failed(other),
@@ -300,7 +314,7 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
     }
 }
 
-/// An unused name beside `dir`.
+/// Returns an unused path beside `dir`, to which it can be moved.
 pub(crate) fn free_name(dir: &Path) -> std::path::PathBuf {
     let name = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..)

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::doctor::losses::{Ledger, Loss, RepairReport};
+use crate::doctor::losses::{Loss, RepairLedger, RepairReport};
 use crate::doctor::offline::{IDENTITY_ADVICE, OfflineError, failed, free_name, hold};
 use crate::doctor::{Check, Examination, Verdict};
 use ringfort_base::id::NodeId;
@@ -42,7 +42,7 @@ pub async fn accept_loss<T>(
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity.ok_or_else(|| failed("there is no node here"))?;
-    let mut ledger = Ledger::open(dir.path()).map_err(failed)?;
+    let mut ledger = RepairLedger::open(dir.path()).map_err(failed)?;
 
     // A node without a peer listener runs without these files, so the repair goes on.
     if let Err(error) = identity::peer::check(&dir.sub("identity")) {
@@ -54,13 +54,14 @@ pub async fn accept_loss<T>(
     repair_control(&dir, &identity, &mut ledger)?;
     let (state, _) = recover::examine(&dir.sub("control")).map_err(failed)?;
 
-    // Before data is dropped, or an interruption would leave gaps, or lost rows under the old
-    // fences. A stopped member has no control majority, so its refill ends the fences if it must.
+    // Request the refill or raise the fences before any data is dropped. Otherwise an interruption
+    // would leave gaps, or lost rows under the old fences. A stopped member has no control
+    // majority, so its refill raises the fences if necessary.
     let is_member = !state.layout.shares_with(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(is_loss_of_data);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
     if !is_member && has_lost_data {
-        end_fences(&dir, identity.node)
+        raise_fences(&dir, identity.node)
             .await
             .map_err(|reason| failed(format!("ending the fences: {reason}")))?;
     }
@@ -99,7 +100,7 @@ fn is_loss_of_data(check: &Check) -> bool {
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
-fn repair_marks(dir: &DataDir, ledger: &mut Ledger) -> Result<(), OfflineError> {
+fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineError> {
     let journal = dir.sub("journal");
     if matches!(MarksFile::open(&journal), Err(MarksError::Damaged { .. })) {
         let aside = MarksFile::set_aside(&journal).map_err(failed)?;
@@ -114,7 +115,7 @@ fn repair_marks(dir: &DataDir, ledger: &mut Ledger) -> Result<(), OfflineError> 
 fn repair_control(
     dir: &DataDir,
     identity: &Identity,
-    ledger: &mut Ledger,
+    ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
     let control = dir.sub("control");
     if recover::examine(&control).is_ok() {
@@ -122,13 +123,14 @@ fn repair_control(
     }
 
     let tag = rng::nonzero_u64().map_err(failed)?;
-    let birth = JournalIdentity {
+    let journal_identity = JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
         tag,
     };
     let aside = free_name(&control);
+
     let find_evidence = || {
         let buckets = repair::stored_buckets(&dir.sub("journal"), &dir.sub("index"))
             .map_err(io::Error::other)?;
@@ -137,8 +139,14 @@ fn repair_control(
             format: identity::level(&dir.sub("identity")).format(),
         })
     };
-    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_evidence)
-        .map_err(failed)?;
+    let lost = recover::accept_loss(
+        &control,
+        &aside,
+        identity.node,
+        journal_identity,
+        &find_evidence,
+    )
+    .map_err(failed)?;
 
     ledger.note(format!(
         "the damaged control journal is kept as {}",
@@ -149,13 +157,13 @@ fn repair_control(
         .map_err(failed)
 }
 
-/// Blocks.
+/// Repairs the journal and the index, and records each loss first. This blocks on disk I/O.
 fn repair_store(
     journal: &Path,
     index: &Path,
     owner: Owner,
     state: &State,
-    ledger: &mut Ledger,
+    ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
     repair::replace_missing_index(journal, index).map_err(failed)?;
 
@@ -196,12 +204,12 @@ fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineErr
     Ok(memory.read(|known| known.loss.is_some()))
 }
 
-async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
+async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, String> {
     let on_poison =
         Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
     let opened = Group::open(
         &dir.sub("control"),
-        me,
+        node,
         group::StartMode::Known,
         Arc::new(NoPeers),
         on_poison,
@@ -210,42 +218,44 @@ async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
     Ok(opened.map_err(|error| error.to_string())?.0)
 }
 
-/// A register's row may revert to an earlier fence, and a fence would then be issued twice.
-async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
-    let group = open_group(dir, me).await?;
+/// Raises the fences of all registers. A register's row may revert to an earlier fence, and a fence
+/// would then be issued twice.
+async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), String> {
+    let group = open_group(dir, node).await?;
     let state = group.state();
-    let mut ended = Ok(());
-    for (name, _) in state
-        .buckets
-        .iter()
-        .filter(|(_, bucket)| bucket.definition.kind == Kind::Register)
-    {
-        ended = group
+
+    let mut result = Ok(());
+    for (name, bucket) in state.buckets.iter() {
+        if bucket.definition.kind != Kind::Register {
+            continue;
+        }
+
+        result = group
             .propose(Command::RaiseFences {
                 register: name.clone(),
                 floor: 0,
             })
             .await
             .map(drop);
-        if ended.is_err() {
+        if result.is_err() {
             break;
         }
     }
     group.close();
-    ended.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 /// Records in the audit log why some of its entries may be missing. The control journal must be
 /// whole again.
-async fn record_in_audit(dir: &DataDir, me: NodeId, losses: usize) -> Result<(), String> {
-    let group = open_group(dir, me).await?;
+async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(), String> {
+    let group = open_group(dir, node).await?;
     let by = Attribution {
         name: "local owner".to_owned(),
         via: Via::Local,
         from: None,
         at_ms: WallTime::now().as_millis(),
     };
-    let what =
+    let description =
         format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
 
     // The loss may include changes of access rights.
@@ -253,7 +263,7 @@ async fn record_in_audit(dir: &DataDir, me: NodeId, losses: usize) -> Result<(),
         &group.state(),
         Command::NoteAccess,
         by,
-        what,
+        description,
         AuditAction::Recover.into(),
     );
     let recorded = group

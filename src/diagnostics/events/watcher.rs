@@ -86,7 +86,8 @@ impl EventWatcher {
             recovering: None,
             ..self.snapshot()
         };
-        note_members(&before);
+        record_members(&before);
+
         let mut presence = Presence::default();
         log_members(&mut presence, &before);
         let mut repairs = Repairs::default();
@@ -98,9 +99,9 @@ impl EventWatcher {
             tokio::select! {
                 () = self.stopping.begun() => {
                     let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
-                    let stops = format!("machine `{name}` stops, as it was told");
+                    let text = format!("machine `{name}` stops, as it was told");
                     let mut events = Vec::from_iter(repairs.end().map(|it| Event::repaired(node, name, it)));
-                    events.push(Event::of_node(Kind::NodeStopped, node, stops));
+                    events.push(Event::of_node(Kind::NodeStopped, node, text));
                     return self.timeline.record_events(events);
                 }
                 Ok(()) = control_changes.changed() => {}
@@ -111,19 +112,25 @@ impl EventWatcher {
             let mut after = self.snapshot();
             after.leader = after.leader.or(before.leader);
             if before.members != after.members {
-                note_members(&after);
+                record_members(&after);
             }
             log_members(&mut presence, &after);
 
             let mut events = self.commands_after(&mut last_audit_seq);
             events.extend(event::between(&before, &after));
+
             let earlier = std::mem::replace(&mut state, self.control.state());
             events.extend(event::data::between(&earlier, &state));
-            let brought = self.repair.counts.brought.load(Ordering::Relaxed);
-            let repaired = repairs.look(brought, SteadyTime::now().as_millis());
-            events.extend(repaired.map(|repaired| {
-                Event::repaired(self.cluster.who.node, &self.cluster.who.name, repaired)
-            }));
+
+            let repaired_count = self.repair.counts.brought.load(Ordering::Relaxed);
+            let repaired = repairs.look(repaired_count, SteadyTime::now().as_millis());
+            if let Some(repaired) = repaired {
+                events.push(Event::repaired(
+                    self.cluster.who.node,
+                    &self.cluster.who.name,
+                    repaired,
+                ));
+            }
 
             self.timeline.record_events(events);
             before = after;
@@ -134,19 +141,22 @@ impl EventWatcher {
     async fn record_start(&self) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
-        let ended = tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit())
-            .await
-            .ok()
-            .flatten();
+        let unclean_exit =
+            tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit())
+                .await
+                .ok()
+                .flatten();
+
         let mut events = Vec::new();
-        if let Some((how, cause)) = ended {
-            let mut crash = Event::of_node(Kind::Crash, node, format!("machine `{name}` {how}"));
+        if let Some((description, cause)) = unclean_exit {
+            let mut crash =
+                Event::of_node(Kind::Crash, node, format!("machine `{name}` {description}"));
             crash.facts.crash = Some(cause);
             events.push(crash);
         }
 
-        let began = format!("machine `{name}` started");
-        events.push(Event::of_node(Kind::NodeStarted, node, began));
+        let text = format!("machine `{name}` started");
+        events.push(Event::of_node(Kind::NodeStarted, node, text));
         self.timeline.record_events(events);
     }
 
@@ -177,7 +187,7 @@ impl EventWatcher {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
-        let member = |(node, member): (&NodeId, &Member)| {
+        let member_snapshot = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
                 Some(peer) => (peer.status, peer.reason),
@@ -202,7 +212,7 @@ impl EventWatcher {
 
         let message::Status { leader, term, .. } = self.control.group.status();
         ClusterSnapshot {
-            members: state.members.iter().map(member).collect(),
+            members: state.members.iter().map(member_snapshot).collect(),
             layout: layout_snapshot(&state),
             staged: state.staged.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
@@ -235,7 +245,7 @@ fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
 }
 
 /// Records the members in the crash buffer.
-fn note_members(snapshot: &ClusterSnapshot) {
+fn record_members(snapshot: &ClusterSnapshot) {
     let line = |(node, member): (&NodeId, &MemberSnapshot)| {
         format!(
             "node {node} ({}) {:?}: {}",

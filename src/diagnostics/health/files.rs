@@ -10,7 +10,7 @@ use ringfort_store::journal::superblock;
 impl DiskMonitor {
     pub(super) async fn check_files(self: &Arc<Self>) {
         let this = self.clone();
-        let looked = worker::block("looking for its files", move || {
+        let checking = worker::block("looking for its files", move || {
             let store = &this.store;
             let journal = this.disk.dir().join("journal");
             let mut files = this.files.lock();
@@ -22,23 +22,25 @@ impl DiskMonitor {
                 needed
             }))
         });
-        let taken = match looked.await {
-            Ok(taken) => taken,
+        let lost_file = match checking.await {
+            Ok(lost_file) => lost_file,
             Err(error) => {
                 tracing::warn!(%error, "whether the files of this node are there cannot be seen");
                 return;
             }
         };
-        if taken.is_some() {
-            // A mount since the last look hides the files too, and is the better explanation.
-            self.look_at_roots();
+
+        if lost_file.is_some() {
+            // A mount since the last check also hides the files, and is the better explanation.
+            self.check_roots();
             // Writes of keys that can no longer be read here then go to another owner.
             self.store.damage().anticipate();
         }
+
         let mut health = self.disk.health.write();
-        if taken != health.taken {
-            tracing::error!(?taken, "whether the files of this node are there changed");
-            health.taken = taken;
+        if lost_file != health.taken {
+            tracing::error!(taken = ?lost_file, "whether the files of this node are there changed");
+            health.taken = lost_file;
             self.store.set_files_missing(health.keeps_nothing());
             drop(health);
             // The next start needs no journal segment for what the index has proven durable.

@@ -1,5 +1,5 @@
-//! This node's view of each peer. One view shows that a link is bad, and the views of all nodes
-//! together show which end is at fault.
+//! Describes this node's view of each peer. One view shows that a link is bad, and the views of all
+//! nodes together show which end is at fault.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;
@@ -17,49 +17,50 @@ use ringfort_net::peer::trouble::Kind;
 pub struct PeerView {
     pub node: u64,
     pub name: String,
-    /// As in the list of members.
+    /// The peer's state, as in the list of members.
     pub state: String,
     /// The median of the recent round trips.
     pub round_trip_ms: Option<u64>,
-    /// Recent pings that it answered.
+    /// The number of recent pings that the peer answered.
     pub pings: usize,
     /// How many of those took as long as after a lost packet.
     pub pings_late: usize,
-    /// Connections to it that broke in the last minute.
+    /// The number of connections to the peer that broke in the last minute.
     pub breaks: usize,
-    /// How the last attempt to connect failed. Null while it is connected.
+    /// How the last attempt to connect failed. It is null while the peer is connected.
     pub connect: Option<Connect>,
-    /// That failure as text.
+    /// The failure in `connect`, as text.
     pub detail: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Connect {
-    /// Its machine answers that nothing listens on the port.
+    /// The peer's machine responds that nothing listens on the port.
     Refused,
-    /// Its machine accepts the connection, but sends nothing.
+    /// The peer's machine accepts the connection, but sends nothing.
     Mute,
-    /// Nothing comes back, but its own attempts to connect arrive here.
+    /// The peer does not respond, but its own attempts to connect arrive at this node.
     OneWay,
-    /// No machine on the network has its address.
+    /// No machine on the network has the peer's address.
     Unreachable,
     Timeout,
-    /// Also any value that a later release adds.
+    /// Any other failure, including those that a later release adds.
     #[serde(other)]
     Other,
 }
 
 impl Introspection {
-    /// Blocks.
-    pub(super) fn peers_inside(&self) -> Vec<PeerView> {
+    /// Describes each peer. This may read `/proc`, so call it on a blocking thread.
+    pub(super) fn peer_views(&self) -> Vec<PeerView> {
         let reach = &self.membership.reach;
         let callers = LazyCell::new(half_open::callers);
-        let calls = |address: &String| {
+        let is_calling = |address: &String| {
             address
                 .parse::<SocketAddr>()
                 .is_ok_and(|at| callers.contains(&at.ip()))
         };
+
         let others = self
             .membership
             .list()
@@ -72,7 +73,7 @@ impl Introspection {
                 Kind::Refused => Connect::Refused,
                 Kind::Mute => Connect::Mute,
                 Kind::Unreachable => Connect::Unreachable,
-                Kind::NoAnswer if member.addresses.iter().any(calls) => Connect::OneWay,
+                Kind::NoAnswer if member.addresses.iter().any(is_calling) => Connect::OneWay,
                 Kind::NoAnswer => Connect::Timeout,
                 Kind::Stranger
                 | Kind::Untrusted
@@ -81,15 +82,16 @@ impl Introspection {
                 | Kind::NoSuchName
                 | Kind::Other => Connect::Other,
             });
+            let round_trip = match connect {
+                None => self.cluster.round_trip(member.id),
+                Some(_) => None,
+            };
+
             PeerView {
                 node: member.id.0,
                 name: member.name,
                 state: member.state.to_owned(),
-                round_trip_ms: self
-                    .cluster
-                    .round_trip(member.id)
-                    .filter(|_| connect.is_none())
-                    .map(time::millis),
+                round_trip_ms: round_trip.map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,
                 breaks: reach.breaks(member.id),

@@ -17,8 +17,8 @@ use ringfort_observe::logline::{Record, text};
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// Fields that are never written, whatever they contain.
-const NEVER: [&str; 14] = [
+/// These fields are never written, whatever they contain.
+const SECRET_FIELDS: [&str; 14] = [
     "authorization",
     "body",
     "code",
@@ -35,9 +35,9 @@ const NEVER: [&str; 14] = [
     "value",
 ];
 
-/// The exception: whoever starts the program must read the code for the first user. It goes to
-/// standard error only.
-const FOR_THE_STARTER: &str = "code";
+/// This secret field goes to standard error, but not into the log, because whoever starts the
+/// program must read the code that creates the first user.
+const SETUP_CODE_FIELD: &str = "code";
 
 const NOT_WRITTEN: &str = "(not written)";
 
@@ -62,21 +62,23 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         context: Context<'_, S>,
     ) {
         let Some(span) = context.span(id) else { return };
-        let mut words = Words::default();
-        attributes.record(&mut words);
-        let fields = words
+
+        let mut visitor = FieldVisitor::default();
+        attributes.record(&mut visitor);
+        let fields = visitor
             .fields
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect::<Vec<_>>()
             .join(" ");
-        let mut said = if fields.is_empty() {
+
+        let mut span_text = if fields.is_empty() {
             span.name().to_owned()
         } else {
             format!("{}{{{fields}}}", span.name())
         };
-        text::cut(&mut said, LOG_FIELD_BYTES_MAX);
-        span.extensions_mut().insert(SpanText(said));
+        text::cut(&mut span_text, LOG_FIELD_BYTES_MAX);
+        span.extensions_mut().insert(SpanText(span_text));
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
@@ -84,40 +86,44 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         match self.logs.admit(metadata) {
             Verdict::Dropped => return,
             Verdict::Taken { dropped: 0 } => {}
-            Verdict::Taken { dropped } => self.logs.tell_dropped(metadata.name(), dropped),
+            Verdict::Taken { dropped } => self.logs.report_dropped(metadata.name(), dropped),
         }
-        let mut words = Words::default();
-        event.record(&mut words);
+
+        let mut visitor = FieldVisitor::default();
+        event.record(&mut visitor);
+
         let scope = context
             .event_scope(event)
             .into_iter()
             .flat_map(tracing_subscriber::registry::Scope::from_root);
         let spans = scope.map(|span| {
-            let said = span
+            let span_text = span
                 .extensions()
                 .get::<SpanText>()
-                .map(|said| said.0.clone());
-            said.unwrap_or_else(|| span.name().to_owned())
+                .map(|span_text| span_text.0.clone());
+            span_text.unwrap_or_else(|| span.name().to_owned())
         });
         let spans: Vec<String> = spans.collect();
+
         let target = module_name::for_users(metadata.target());
         let mut shown = format!("{}: ", text::one_line(&target));
-        spans
-            .iter()
-            .for_each(|span| shown.push_str(&format!("{}: ", text::one_line(span))));
-        shown.push_str(&text::lines(&words.message));
-        shown.push_str(&words.shown);
+        for span in &spans {
+            shown.push_str(&format!("{}: ", text::one_line(span)));
+        }
+        shown.push_str(&text::lines(&visitor.message));
+        shown.push_str(&visitor.shown);
+
         let record = Record {
             stamp: Stamp(0),
             node: NodeId(0),
             n: 0,
             level: level(*metadata.level()),
             target,
-            message: words.message,
-            fields: words.fields,
+            message: visitor.message,
+            fields: visitor.fields,
             spans,
         };
-        self.logs.take(text::plain_record(record), &shown);
+        self.logs.emit(text::plain_record(record), &shown);
     }
 }
 
@@ -132,43 +138,49 @@ fn level(level: tracing::Level) -> Level {
 }
 
 #[derive(Default)]
-struct Words {
+struct FieldVisitor {
     message: String,
     fields: BTreeMap<String, String>,
     /// The fields in their order, for standard error.
     shown: String,
 }
 
-impl Words {
+impl FieldVisitor {
     /// `value` goes into the record, and `shown` to standard error.
-    fn take(&mut self, field: &Field, value: String, shown: &str) {
+    fn add_field(&mut self, field: &Field, value: String, shown: &str) {
         let name = field.name();
         if name == "message" {
             self.message = value;
             return;
         }
-        let never = NEVER.contains(&name);
-        let starter = name == FOR_THE_STARTER;
-        let shown = if never && !starter {
+
+        let is_secret = SECRET_FIELDS.contains(&name);
+        let is_setup_code = name == SETUP_CODE_FIELD;
+        let shown = if is_secret && !is_setup_code {
             NOT_WRITTEN.to_owned()
         } else {
             text::lines(shown)
         };
+
         self.shown.push_str(&format!(" {name}={shown}"));
         self.fields.insert(
             name.to_owned(),
-            if never { NOT_WRITTEN.to_owned() } else { value },
+            if is_secret {
+                NOT_WRITTEN.to_owned()
+            } else {
+                value
+            },
         );
     }
 }
 
-impl Visit for Words {
+impl Visit for FieldVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.take(field, value.to_owned(), &format!("{value:?}"));
+        self.add_field(field, value.to_owned(), &format!("{value:?}"));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let value = format!("{value:?}");
-        self.take(field, value.clone(), &value);
+        self.add_field(field, value.clone(), &value);
     }
 }

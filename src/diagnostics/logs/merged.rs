@@ -44,12 +44,12 @@ const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogQuery {
-    /// `None` means all nodes.
+    /// The node whose log is searched, or `None` for all nodes.
     pub node: Option<NodeId>,
     pub search: LineSearch,
-    /// Only lines after this key, beginning with the oldest.
+    /// Selects only lines after this key, beginning with the oldest.
     pub after: Option<Key>,
-    /// Only lines before this key, beginning with the newest.
+    /// Selects only lines before this key, beginning with the newest.
     pub before: Option<Key>,
     pub lines_max: usize,
 }
@@ -71,7 +71,7 @@ impl Default for LogQuery {
 pub struct LineView {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// The name of its node.
+    /// The name of the node that logged the line.
     pub name: String,
     #[serde(flatten)]
     pub record: Record,
@@ -93,7 +93,7 @@ pub struct SilentView {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogPage {
-    /// Oldest first.
+    /// The lines, oldest first.
     pub lines: Vec<LineView>,
     /// The key from which to continue in the requested direction, or null if nothing more matches.
     pub next: Option<String>,
@@ -101,7 +101,7 @@ pub struct LogPage {
     pub newest: Option<String>,
     /// Nodes that did not answer.
     pub silent: Vec<SilentView>,
-    /// Lines that could not be read.
+    /// The number of lines that could not be read.
     pub damaged: u64,
 }
 
@@ -109,7 +109,9 @@ pub struct LogPage {
 struct NodeLines {
     node: NodeId,
     found: LinesFound,
-    box_on: Option<NodeId>,
+    /// The node whose copy of the black box supplied the lines.
+    box_holder: Option<NodeId>,
+    /// Why the node itself did not supply them.
     silent: Option<&'static str>,
 }
 
@@ -143,10 +145,11 @@ impl LogSearch {
         }
     }
 
-    /// A page of the log of all nodes, or of one.
+    /// Returns a page of the log of all nodes, or of one.
     pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
         // Reject an invalid search before any node is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;
+
         let direction = if query.after.is_some() {
             Direction::Forward
         } else {
@@ -156,14 +159,15 @@ impl LogSearch {
             Some(node) => vec![node],
             None => self.log_nodes(),
         };
-        let asked = nodes
+
+        let requests = nodes
             .into_iter()
             .map(|node| self.lines_of(node, query, direction, query.after));
-        let heard = join_all(asked).await;
-        Ok(self.page_of(heard, direction, query.lines_max))
+        let responses = join_all(requests).await;
+        Ok(self.merge_page(responses, direction, query.lines_max))
     }
 
-    /// The nodes to search if the query names none.
+    /// Returns the nodes to search if the query names none.
     fn log_nodes(&self) -> Vec<NodeId> {
         let state = self.control.state();
         let members = state
@@ -177,7 +181,8 @@ impl LogSearch {
         nodes
     }
 
-    /// Lines of one node, from the node itself or else from the most recent copy of its black box.
+    /// Fetches the lines of one node, from the node itself or else from the most recent copy of its
+    /// black box.
     async fn lines_of(
         &self,
         node: NodeId,
@@ -196,7 +201,8 @@ impl LogSearch {
             direction,
             lines_max,
         };
-        let silent = match self
+
+        let failure = match self
             .cluster
             .diagnose_one(
                 node,
@@ -209,47 +215,55 @@ impl LogSearch {
                 return NodeLines {
                     node,
                     found: *found,
-                    box_on: None,
+                    box_holder: None,
                     silent: None,
                 };
             }
             Ok(_) => "it cannot say now",
             Err(reason) => reason,
         };
+
+        // The node did not deliver its lines, so search the copies of its black box.
         request.of = Some(node);
-        let said = self
+        let responses = self
             .cluster
             .diagnose_all(
                 &DiagnosisRequest::Lines(Box::new(request.clone())),
                 self.find_lines(request),
             )
             .await;
-        let boxes = said
+        let boxes = responses
             .into_iter()
-            .filter(|said| said.node != node)
-            .filter_map(|said| match said.found {
+            .filter(|response| response.node != node)
+            .filter_map(|response| match response.found {
                 Ok(DiagnosisResponse::Lines(found)) => {
-                    found.last.map(|last| (last, said.node, *found))
+                    found.last.map(|last| (last, response.node, *found))
                 }
                 Ok(_) | Err(_) => None,
             });
+
         match boxes.max_by_key(|(last, ..)| *last) {
-            Some((_, on, found)) => NodeLines {
+            Some((_, holder, found)) => NodeLines {
                 node,
                 found,
-                box_on: Some(on),
-                silent: Some(silent),
+                box_holder: Some(holder),
+                silent: Some(failure),
             },
             None => NodeLines {
                 node,
                 found: LinesFound::default(),
-                box_on: None,
-                silent: Some(silent),
+                box_holder: None,
+                silent: Some(failure),
             },
         }
     }
 
-    fn page_of(&self, heard: Vec<NodeLines>, direction: Direction, lines_max: usize) -> LogPage {
+    fn merge_page(
+        &self,
+        responses: Vec<NodeLines>,
+        direction: Direction,
+        lines_max: usize,
+    ) -> LogPage {
         let state = self.control.state();
         let name = |node: NodeId| {
             state
@@ -257,15 +271,16 @@ impl LogSearch {
                 .get(&node)
                 .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
         };
+
         let mut parts = Vec::new();
         let mut silent = Vec::new();
         let mut damaged = 0;
         for NodeLines {
             node,
             found,
-            box_on,
+            box_holder,
             silent: reason,
-        } in heard
+        } in responses
         {
             let LinesFound {
                 lines,
@@ -283,17 +298,21 @@ impl LogSearch {
                 records,
                 reached: reached.map(Stamp),
             });
+
             if let Some(reason) = reason {
                 silent.push(SilentView {
                     node,
                     name: name(node),
                     reason: reason.to_owned(),
-                    from_box_on: box_on,
-                    from_box_on_name: box_on.map(name),
-                    box_until: box_on.and(last).map(|last| time::rfc3339(last.stamp.ms())),
+                    from_box_on: box_holder,
+                    from_box_on_name: box_holder.map(name),
+                    box_until: box_holder
+                        .and(last)
+                        .map(|last| time::rfc3339(last.stamp.ms())),
                 });
             }
         }
+
         let merged = merge::merge(parts, direction, lines_max);
         let newest = merged.records.last().map(|record| record.key().to_string());
         let view = |record: Record| LineView {
@@ -311,25 +330,28 @@ impl LogSearch {
         }
     }
 
-    /// Searches a local log.
+    /// Searches this node's log, or its copy of the log of the node `request.of`.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.of {
             Some(node) => self.black_box.box_of(node, logs::LOG_DIR),
             None => self.black_box.blackbox_dir().join(logs::LOG_DIR),
         };
-        let Ok(turn) = self.permits.enter_log_search() else {
+
+        let Ok(permit) = self.permits.enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
-        let found = worker::block(LOOKING, move || {
-            let _turn = turn;
+
+        let found = worker::block(SEARCH_TASK, move || {
+            let _permit = permit;
             find(&logs::reader(dir), &request).map_err(|source| NodeError::Io {
-                doing: LOOKING,
+                doing: SEARCH_TASK,
                 source,
             })
         });
-        found.await.map_or(DiagnosisResponse::Nothing, |found| {
-            DiagnosisResponse::Lines(Box::new(found))
-        })
+        match found.await {
+            Ok(found) => DiagnosisResponse::Lines(Box::new(found)),
+            Err(_) => DiagnosisResponse::Nothing,
+        }
     }
 
     /// Changes a log level for a time, on one node or on all, after recording that in the audit
@@ -345,14 +367,18 @@ impl LogSearch {
         target: &str,
         level: Level,
         for_ms: u64,
-    ) -> Result<Vec<(NodeId, String)>, LevelOrderError> {
+    ) -> Result<Vec<(NodeId, String)>, SetLevelError> {
         logs::check_level(target, for_ms)?;
-        let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("machine {node}"));
+
+        let scope = match node {
+            Some(node) => format!("machine {node}"),
+            None => "all nodes".to_owned(),
+        };
         let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
-        let what = format!("logs `{target}` at level {level} on {whose} until {until}");
+        let description = format!("logs `{target}` at level {level} on {scope} until {until}");
         match self
             .control
-            .record_audit(caller, AuditAction::Inspect, what)
+            .record_audit(caller, AuditAction::Inspect, description)
             .await
         {
             Ok(_) => {}
@@ -361,19 +387,24 @@ impl LogSearch {
             }
             Err(error) => return Err(error.into()),
         }
+
         let request = DiagnosisRequest::SetLevel {
             target: target.to_owned(),
             level,
             for_ms,
         };
-        let nodes = node.map_or_else(|| self.log_nodes(), |node| vec![node]);
-        let asked = nodes.into_iter().map(|node| {
+        let nodes = match node {
+            Some(node) => vec![node],
+            None => self.log_nodes(),
+        };
+
+        let requests = nodes.into_iter().map(|node| {
             let request = &request;
             async move {
                 match self
                     .cluster
                     .diagnose_one(node, request, async {
-                        self.set_level_here(target, level, for_ms)
+                        self.set_local_level(target, level, for_ms)
                     })
                     .await
                 {
@@ -384,13 +415,14 @@ impl LogSearch {
                 }
             }
         });
-        Ok(join_all(asked).await.into_iter().flatten().collect())
+        Ok(join_all(requests).await.into_iter().flatten().collect())
     }
 
-    pub fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
+    pub fn set_local_level(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
         let Some(logs) = self.black_box.logs() else {
             return DiagnosisResponse::Nothing;
         };
+
         match logs.raise(target, level, for_ms) {
             Ok(raised) => {
                 let until = time::rfc3339(raised.until_ms);
@@ -408,7 +440,7 @@ impl LogSearch {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum LevelOrderError {
+pub enum SetLevelError {
     #[error(transparent)]
     Level(#[from] LevelError),
     /// The audit log could not be written.
@@ -416,12 +448,13 @@ pub enum LevelOrderError {
     Node(#[from] NodeError),
 }
 
-const LOOKING: &str = "looking through the log";
+const SEARCH_TASK: &str = "looking through the log";
 
 pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
     let filter = Filter::new(request.search.clone(), request.after, request.before);
     let filter =
         filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
+
     let last = reader
         .tail(1)?
         .first()
@@ -434,7 +467,8 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
             request.of.and(last).map(|last| last.stamp),
         ),
     };
-    let want = PageQuery {
+
+    let page_query = PageQuery {
         since: filter.since(),
         until: filter.until().min(end),
         level_max: filter.level_max(),
@@ -452,19 +486,20 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         reached,
         ..
     } = match request.direction {
-        Direction::Forward => reader.page(ReadFrom::From(0), &want, &QueryFilter(&filter))?,
-        Direction::Backward => reader.newest(&want, &QueryFilter(&filter))?,
+        Direction::Forward => reader.page(ReadFrom::From(0), &page_query, &QueryFilter(&filter))?,
+        Direction::Backward => reader.newest(&page_query, &QueryFilter(&filter))?,
     };
     let lines = lines
         .into_iter()
         .map(|line| Blob(line.bytes.into()))
         .collect();
-    let unseen = match request.direction {
+
+    let search_start = match request.direction {
         Direction::Forward => filter.since(),
         Direction::Backward => filter.until(),
     };
     // A search that stopped before its first line has covered nothing.
-    let reached = (!ended).then_some(if reached == 0 { unseen } else { reached });
+    let reached = (!ended).then_some(if reached == 0 { search_start } else { reached });
     Ok(LinesFound {
         lines,
         reached,
@@ -476,60 +511,68 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
 /// Follows the log, with a separate position for each node.
 pub struct Follower {
     query: LogQuery,
-    seen: BTreeMap<NodeId, Key>,
-    begin: Key,
+    positions: BTreeMap<NodeId, Key>,
+    start: Key,
 }
 
 impl Follower {
     /// Continues after `query.after`, or from now on without it.
     pub fn new(query: LogQuery) -> Self {
-        let begin = query
+        let start = query
             .after
             .unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
         Self {
             query,
-            seen: BTreeMap::new(),
-            begin,
+            positions: BTreeMap::new(),
+            start,
         }
     }
 
-    /// The lines since the last call.
+    /// Returns the lines since the last call.
     pub async fn next(&mut self, search: &LogSearch) -> LogPage {
-        let nodes = self
-            .query
-            .node
-            .map_or_else(|| search.log_nodes(), |one| vec![one]);
-        let asked = nodes.into_iter().map(|of| {
-            let after = self.seen.get(&of).copied().unwrap_or(self.begin);
-            search.lines_of(of, &self.query, Direction::Forward, Some(after))
+        let nodes = match self.query.node {
+            Some(node) => vec![node],
+            None => search.log_nodes(),
+        };
+
+        let requests = nodes.into_iter().map(|node| {
+            let after = self.positions.get(&node).copied().unwrap_or(self.start);
+            search.lines_of(node, &self.query, Direction::Forward, Some(after))
         });
-        let mut heard = join_all(asked).await;
-        for NodeLines { node, found, .. } in &mut heard {
-            let seen = self.seen.entry(*node).or_insert(self.begin);
+        let mut responses = join_all(requests).await;
+
+        for NodeLines { node, found, .. } in &mut responses {
+            let position = self.positions.entry(*node).or_insert(self.start);
             let last = found
                 .lines
                 .iter()
                 .filter_map(|line| logline::head(&line.0))
                 .map(|head| head.key)
                 .max();
-            *seen = last.unwrap_or(*seen).max(*seen);
+            *position = last.unwrap_or(*position).max(*position);
             if let (Some(reached), None) = (found.reached, last) {
-                *seen = (*seen).max(Key {
+                *position = (*position).max(Key {
                     stamp: Stamp(reached),
                     node: NodeId(u64::MAX),
                     n: u64::MAX,
                 });
             }
+
             // The clock was ahead and has been corrected, so new lines sort before those already
             // seen.
             let now_ms = WallTime::now().as_millis();
             let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
-            if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {
-                *seen = Key::at(end.stamp);
+            if let Some(end) = found
+                .last
+                .filter(|end| is_future(position) && !is_future(end))
+            {
+                *position = Key::at(end.stamp);
             }
+
             // Each node has its own position, so none waits for another.
             found.reached = None;
         }
-        search.page_of(heard, Direction::Forward, usize::MAX)
+
+        search.merge_page(responses, Direction::Forward, usize::MAX)
     }
 }

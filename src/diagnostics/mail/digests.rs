@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ledger::Ledger;
+use super::ledger::MailLedger;
 use super::outbox::Outbox;
 use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
@@ -14,23 +14,23 @@ use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::{MailOptions, one_line};
 
-/// With so many bytes of ids, the scan waits for the next digest.
+/// A scan pauses until the next digest once its unsent ids take this many bytes.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, Scan)>);
+pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 
-/// Goes round the objects that have one alarm.
+/// Scans the objects that have one alarm, page by page and in repeated rounds.
 #[derive(Default)]
-struct Scan {
+struct AlarmScan {
     cursor: Option<Vec<u8>>,
     /// Hashes of the ids in the last round, and in this one so far.
     previous: BTreeSet<u64>,
     current: BTreeSet<u64>,
-    /// They stay even if their alarm ends.
+    /// The ids that wait for the next digest. They stay even if their alarm ends.
     unsent: BTreeSet<String>,
 }
 
-impl Scan {
+impl AlarmScan {
     fn add(&mut self, IdPage { ids, next }: IdPage) {
         for id in ids {
             let hash = checksum::sha256_u64(&[id.as_bytes()]);
@@ -47,42 +47,35 @@ impl Scan {
 }
 
 impl Digests {
-    pub(super) fn load(ledger: &Ledger) -> Self {
-        let stored = ledger.unsent.iter().cloned();
-        Self(
-            stored
-                .map(|(alarm, unsent)| {
-                    (
-                        alarm.subject,
-                        (
-                            alarm,
-                            Scan {
-                                unsent,
-                                ..Scan::default()
-                            },
-                        ),
-                    )
-                })
-                .collect(),
-        )
+    pub(super) fn load(ledger: &MailLedger) -> Self {
+        let mut scans = BTreeMap::new();
+        for (alarm, unsent) in ledger.unsent.iter().cloned() {
+            let scan = AlarmScan {
+                unsent,
+                ..AlarmScan::default()
+            };
+            scans.insert(alarm.subject, (alarm, scan));
+        }
+        Self(scans)
     }
 
-    pub(super) fn save(&self, ledger: &mut Ledger) {
+    pub(super) fn save(&self, ledger: &mut MailLedger) {
         let waiting = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
         ledger.unsent = waiting
             .map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone()))
             .collect();
     }
 
-    /// Objects of the other alarms count as new from now on. Unsent ids stay.
+    /// Resets the scans of all alarms that are not `raised`, so that their objects count as new
+    /// from now on. Unsent ids stay.
     pub(super) fn forget_all_but(&mut self, raised: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {
             if raised.iter().any(|alarm| alarm.subject == *subject) {
                 return true;
             }
-            *scan = Scan {
+            *scan = AlarmScan {
                 unsent: std::mem::take(&mut scan.unsent),
-                ..Scan::default()
+                ..AlarmScan::default()
             };
             !scan.unsent.is_empty()
         });
@@ -93,16 +86,16 @@ impl Digests {
         self.forget_all_but(&raised);
 
         for alarm in raised {
-            let (known, scan) = self
+            let (stored_alarm, scan) = self
                 .0
                 .entry(alarm.subject)
-                .or_insert_with(|| (alarm.clone(), Scan::default()));
-            *known = alarm;
+                .or_insert_with(|| (alarm.clone(), AlarmScan::default()));
+            *stored_alarm = alarm;
             if scan.unsent.iter().map(String::len).sum::<usize>() >= UNSENT_BYTES_MAX {
                 continue;
             }
 
-            match source.objects(known, scan.cursor.clone()).await {
+            match source.objects(stored_alarm, scan.cursor.clone()).await {
                 Ok(page) => scan.add(page),
                 Err(error) => {
                     tracing::debug!(%error, "the objects of an alarm are read at the next tick")
@@ -111,15 +104,16 @@ impl Digests {
         }
     }
 
-    /// `mailed` has the alarms of which `mail_to` knows.
+    /// Queues the digests that are due. `mailed` holds the alarms that were already mailed to
+    /// `mail_to`.
     pub(super) async fn send(
         &mut self,
         outbox: &Outbox,
         options: &MailOptions,
         mailed: &BTreeSet<Key>,
-        ledger: &mut Ledger,
+        ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
-        for (alarm, Scan { unsent, .. }) in self.0.values_mut() {
+        for (alarm, AlarmScan { unsent, .. }) in self.0.values_mut() {
             if unsent.is_empty()
                 || !ledger.admit_digest(alarm.subject.to_string(), WallTime::now().as_millis())
             {
@@ -128,16 +122,18 @@ impl Digests {
             let (subject, text) = describe(alarm, unsent.len());
 
             // The ordinary mail of a new alarm covers its first object.
-            let is_news = unsent.len() > 1
+            let needs_count_mail = unsent.len() > 1
                 || mailed.contains(&Key {
                     code: Code::AppAlarm,
                     subject: alarm.subject,
                 });
-            let own = options.recipients_of(Some(&alarm.name));
-            let others = options
+            let id_recipients = options.recipients_of(Some(&alarm.name));
+            let count_recipients = options
                 .to
                 .iter()
-                .filter(|to| is_news && alarm.class.is_some() && !own.contains(to))
+                .filter(|to| {
+                    needs_count_mail && alarm.class.is_some() && !id_recipients.contains(to)
+                })
                 .cloned()
                 .collect();
 
@@ -145,20 +141,19 @@ impl Digests {
                 .iter()
                 .map(|id| format!("  {}\n", one_line(id)))
                 .collect();
-            for (to, rest) in [
-                (own, &*ids),
-                (others, "The console lists them under App, Objects.\n"),
+            for (to, details) in [
+                (id_recipients, &*ids),
+                (
+                    count_recipients,
+                    "The console lists them under App, Objects.\n",
+                ),
             ] {
                 let options = options.addressed_to(to);
                 if !options.to.is_empty() {
-                    outbox
-                        .queue(
-                            &options,
-                            options
-                                .text(&subject, format!("{text}\n{rest}"))
-                                .map_err(NodeError::Unsuitable)?,
-                        )
-                        .await?;
+                    let mail = options
+                        .text(&subject, format!("{text}\n{details}"))
+                        .map_err(NodeError::Unsuitable)?;
+                    outbox.queue(&options, mail).await?;
                 }
             }
             unsent.clear();
@@ -167,7 +162,7 @@ impl Digests {
     }
 }
 
-/// The subject and the text of a digest.
+/// Returns the subject and the text of a digest.
 fn describe(
     AppAlarm {
         name,
@@ -178,24 +173,24 @@ fn describe(
     }: &AppAlarm,
     count: usize,
 ) -> (String, String) {
-    let who = match (class, count) {
+    let raisers = match (class, count) {
         (None, _) => "the app has".to_owned(),
         (Some(class), 1) => format!("1 object of class {class} has"),
         (Some(class), _) => format!("{count} objects of class {class} have"),
     };
     (
-        format!("Ringfort: {who} raised the alarm {name}"),
+        format!("Ringfort: {raisers} raised the alarm {name}"),
         format!("{text}\nTo do: {to_do}\n"),
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{IdPage, Scan};
+    use super::{AlarmScan, IdPage};
 
     #[test]
     fn an_object_is_reported_once_for_each_time_that_it_raises_the_alarm() {
-        let mut scan = Scan::default();
+        let mut scan = AlarmScan::default();
         let pages = [
             ("ab", false),
             ("c", true),

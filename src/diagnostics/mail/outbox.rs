@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::queue;
-use super::relay::{COMMAND_TIMEOUT, Failure, Kind, Relay};
+use super::relay::{COMMAND_TIMEOUT, Failure, FailureKind, Relay};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::clock::Time;
@@ -25,82 +25,89 @@ use ringfort_store::data_dir;
 
 /// The first wait after the relay did not accept a mail. A relay restarts within this time.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
-/// The wait doubles up to this. It outlasts greylisting, and avoids offering megabytes every minute
-/// for days.
+/// The wait doubles up to this limit. It outlasts greylisting, and avoids offering megabytes every
+/// minute for days.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// The wait after a refused login. Directories lock an account after a few failures in half an
-/// hour.
+/// The wait after a refused login is long, because directory services lock an account after a few
+/// failures in half an hour.
 const LOGIN_RETRY: Duration = Duration::from_secs(3600);
 /// How often the login is checked without a mail. Otherwise a changed password would show only when
 /// an alarm mail fails.
 const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
 /// A relay that is unreachable for this long raises an alarm.
-const UNREACHED_ALARM: Duration = Duration::from_secs(60);
+const UNREACHABLE_ALARM_AFTER: Duration = Duration::from_secs(60);
 /// A mail that is deferred for this long raises an alarm. It is longer than greylisting.
-const LATER_ALARM: Duration = Duration::from_secs(20 * 60);
+const DEFERRED_ALARM_AFTER: Duration = Duration::from_secs(20 * 60);
 /// How long the alarm about an abandoned mail lasts.
-const GIVEN_UP_ALARM: Duration = Duration::from_secs(24 * 3600);
+const GIVEN_UP_ALARM_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Outbox {
     pub(super) directory: PathBuf,
     stopping: Stopping,
-    /// Mails that were queued since the start.
+    /// The number of mails that were queued since the start.
     queued: AtomicU32,
-    troubles: Mutex<Troubles>,
+    delivery: Mutex<DeliveryState>,
     /// Signals that a mail may be ready to send.
     pub(super) wake: Notify,
 }
 
+/// The current failures of delivery, and when each may be retried.
 #[derive(Default)]
-struct Troubles {
+struct DeliveryState {
     /// The settings and password under which the failures occurred. A change of either allows a
     /// retry at once.
-    under: Option<(MailOptions, Option<String>)>,
+    settings: Option<(MailOptions, Option<String>)>,
     /// A failure that blocks all mail.
-    blocked: Option<Wait>,
-    waits: BTreeMap<PathBuf, Wait>,
+    blocked: Option<Backoff>,
+    /// The failures that concern a single mail, by its file.
+    deferred: BTreeMap<PathBuf, Backoff>,
+    /// When and why a mail was last given up.
     given_up: Option<(Instant, String)>,
     logged_in: Option<Instant>,
 }
 
-struct Wait {
+struct Backoff {
     since: Instant,
     until: Instant,
     pause: Duration,
     failure: Failure,
 }
 
-impl Wait {
-    fn after(before: Option<Self>, failure: Failure) -> Self {
+impl Backoff {
+    fn after(previous: Option<Self>, failure: Failure) -> Self {
         let now = time::mono();
-        let doubled = before.as_ref().map(|wait| (wait.pause * 2).min(RETRY_MAX));
-        let pause = if failure.kind == Kind::Login {
+        let doubled = previous
+            .as_ref()
+            .map(|backoff| (backoff.pause * 2).min(RETRY_MAX));
+        let pause = if failure.kind == FailureKind::Login {
             LOGIN_RETRY
         } else {
             doubled.unwrap_or(RETRY_FIRST)
         };
         Self {
-            since: before.map_or(now, |wait| wait.since),
+            since: previous.map_or(now, |backoff| backoff.since),
             until: now + pause,
             pause,
             failure,
         }
     }
 
-    fn lasts(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.until > time::mono()
     }
 }
 
-impl Troubles {
+impl DeliveryState {
     /// Records the result of a session with the relay. Returns the failure if it concerns only that
     /// mail.
-    fn note(&mut self, result: Result<(), Failure>) -> Option<Failure> {
-        let before = self.blocked.take();
+    fn record_session(&mut self, result: Result<(), Failure>) -> Option<Failure> {
+        let previous = self.blocked.take();
         match result {
-            Err(failure) if matches!(failure.kind, Kind::Unreached | Kind::Login) => {
+            Err(failure)
+                if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Login) =>
+            {
                 tracing::warn!(why = failure.why, "mail waits for its relay");
-                self.blocked = Some(Wait::after(before, failure));
+                self.blocked = Some(Backoff::after(previous, failure));
                 None
             }
             other => {
@@ -117,7 +124,7 @@ impl Outbox {
             directory: data.join("bundles/mail"),
             stopping,
             queued: AtomicU32::default(),
-            troubles: Mutex::default(),
+            delivery: Mutex::default(),
             wake: Notify::new(),
         }
     }
@@ -136,20 +143,21 @@ impl Outbox {
             self.queued.fetch_add(1, Ordering::Relaxed)
         );
         let directory = self.directory.clone();
-        let people = options.to.clone();
+        let recipients = options.to.clone();
         let failed = |source| NodeError::Io {
             doing: "queueing a mail",
             source,
         };
+
         worker::block("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(failed)?;
-            let write = |(place, to): (usize, String)| {
-                let file = directory.join(format!("{prefix}-{place}.mail"));
+            let write = |(index, to): (usize, String)| {
+                let file = directory.join(format!("{prefix}-{index}.mail"));
                 data_dir::write_whole(&file, &[to.as_bytes(), b"\n", &mail].concat())
                     .map(|()| file)
                     .map_err(failed)
             };
-            people.into_iter().enumerate().map(write).collect()
+            recipients.into_iter().enumerate().map(write).collect()
         })
         .await
     }
@@ -159,132 +167,144 @@ impl Outbox {
     pub(super) async fn send(
         &self,
         options: &MailOptions,
-        trusted: Time,
+        trusted_time: Time,
         checks_login: bool,
     ) -> Vec<(PathBuf, String)> {
         let mut given_up = Vec::new();
         let directory = self.directory.clone();
-        let given = options.clone();
-        let look = move || {
+        let password_options = options.clone();
+        let list_mails = move || {
             Ok((
-                queue::waiting(&directory, trusted, WallTime::now().as_millis()),
-                given.password().ok().flatten(),
+                queue::waiting(&directory, trusted_time, WallTime::now().as_millis()),
+                password_options.password().ok().flatten(),
             ))
         };
-        let Ok((found, password)) = worker::block("looking for mail", look).await else {
+        let Ok((paths, password)) = worker::block("looking for mail", list_mails).await else {
             return given_up;
         };
+
         let needs_check = {
-            let mut troubles = self.troubles.lock();
-            let under = Some((options.clone(), password));
-            if troubles.under != under {
-                *troubles = Troubles {
-                    under,
-                    ..Troubles::default()
+            let mut delivery = self.delivery.lock();
+            let settings = Some((options.clone(), password));
+            if delivery.settings != settings {
+                *delivery = DeliveryState {
+                    settings,
+                    ..DeliveryState::default()
                 };
             }
-            troubles.waits.retain(|path, _| found.contains(path));
-            if troubles.blocked.as_ref().is_some_and(Wait::lasts) {
+            delivery.deferred.retain(|path, _| paths.contains(path));
+            if delivery.blocked.as_ref().is_some_and(Backoff::is_active) {
                 return given_up;
             }
-            let is_due = troubles
+
+            let is_due = delivery
                 .logged_in
                 .is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
-            troubles.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
+            delivery.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
         };
-        if needs_check && found.is_empty() {
-            let result = Relay::with(options, COMMAND_TIMEOUT, Relay::log_in).await;
-            self.troubles.lock().note(result);
+
+        if needs_check && paths.is_empty() {
+            let result = Relay::with_session(options, COMMAND_TIMEOUT, Relay::log_in).await;
+            self.delivery.lock().record_session(result);
         }
-        for path in found {
+
+        for path in paths {
             if self.stopping.has_begun()
                 || self
-                    .troubles
+                    .delivery
                     .lock()
-                    .waits
+                    .deferred
                     .get(&path)
-                    .is_some_and(Wait::lasts)
+                    .is_some_and(Backoff::is_active)
             {
                 continue;
             }
+
             let file = path.clone();
-            let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
+            let result = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
                 send_file(relay, &file)
             })
             .await;
-            let mut troubles = self.troubles.lock();
-            match troubles.note(result) {
+
+            let mut delivery = self.delivery.lock();
+            match delivery.record_session(result) {
                 Some(Failure {
-                    kind: Kind::Never,
+                    kind: FailureKind::Rejected,
                     why,
                 }) => {
                     tracing::warn!(why, "a mail is given up");
-                    troubles.given_up = Some((time::mono(), why.clone()));
+                    delivery.given_up = Some((time::mono(), why.clone()));
                     given_up.push((path, why));
                 }
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
-                    let wait = Wait::after(troubles.waits.remove(&path), failure);
-                    troubles.waits.insert(path, wait);
+                    let backoff = Backoff::after(delivery.deferred.remove(&path), failure);
+                    delivery.deferred.insert(path, backoff);
                 }
                 // The next mail would fail in the same way.
-                None if troubles.blocked.is_some() => break,
+                None if delivery.blocked.is_some() => break,
                 None => {}
             }
         }
         given_up
     }
 
-    /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login
-    /// pauses this too.
+    /// Makes one attempt to send a mail, without the queue on disk. The mail must be one that may
+    /// arrive twice. A refused login pauses this too.
     pub(super) async fn send_once(
         &self,
         options: &MailOptions,
         to: &str,
         mail: Vec<u8>,
     ) -> Result<(), String> {
-        if let Some(why) = self.paused_because() {
+        if let Some(why) = self.pause_reason() {
             return Err(format!("mail is paused: {why}"));
         }
 
         let to = to.to_owned();
-        let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
+        let result = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
             relay.send_within(COMMAND_TIMEOUT, &to, &mail)
         })
         .await;
         let why = result.as_ref().err().map(|failure| failure.why.clone());
-        self.troubles.lock().note(result);
-        why.map_or(Ok(()), Err)
+        self.delivery.lock().record_session(result);
+        match why {
+            Some(why) => Err(why),
+            None => Ok(()),
+        }
     }
 
-    pub(crate) fn forget_troubles(&self) {
-        *self.troubles.lock() = Troubles::default();
+    pub(crate) fn clear_failures(&self) {
+        *self.delivery.lock() = DeliveryState::default();
     }
 
     /// Sends a mail to each recipient at once. A success ends the pause of the queue and the alarm.
     pub async fn test(&self, options: &MailOptions, machine: &str) -> Result<String, String> {
-        let further = options
+        let alarm_recipients = options
             .recipients_of(None)
             .into_iter()
             .filter(|to| !options.to.contains(to));
-        let options = &options.addressed_to(options.to.iter().cloned().chain(further).collect());
+        let options =
+            &options.addressed_to(options.to.iter().cloned().chain(alarm_recipients).collect());
         if options.to.is_empty() {
             return Err("`mail_to` is not set".to_owned());
         }
+
         let mail = options.text(
             "Ringfort: a test",
             format!("This is a test of machine {machine}. Alarms will come like this.\n"),
         )?;
         for to in &options.to {
-            let person = to.clone();
+            let recipient = to.clone();
             let mail = mail.clone();
-            let sent = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
-                relay.send(&person, &mail)
+            let sent = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
+                relay.send(&recipient, &mail)
             })
             .await;
             sent.map_err(|failure| format!("the mail to {to} was not taken: {}", failure.why))?;
         }
-        self.forget_troubles();
+
+        self.clear_failures();
         self.wake.notify_one();
         Ok(format!(
             "the relay took a mail for {}",
@@ -292,42 +312,50 @@ impl Outbox {
         ))
     }
 
-    /// The reason for the refused login, while that pauses the queue.
-    pub(super) fn paused_because(&self) -> Option<String> {
-        let troubles = self.troubles.lock();
-        troubles
+    /// Returns the reason for the refused login, while that pauses the queue.
+    pub(super) fn pause_reason(&self) -> Option<String> {
+        let delivery = self.delivery.lock();
+        delivery
             .blocked
             .as_ref()
-            .filter(|wait| wait.failure.kind == Kind::Login)
-            .map(|wait| wait.failure.why.clone())
+            .filter(|backoff| backoff.failure.kind == FailureKind::Login)
+            .map(|backoff| backoff.failure.why.clone())
     }
 
-    /// The current problem with mail, even if it may be transient.
+    /// Describes the current problem with mail, even if it may be transient.
     pub fn trouble(&self) -> Option<String> {
         self.trouble_older_than(Duration::ZERO, Duration::ZERO)
     }
 
-    fn trouble_older_than(&self, unreached: Duration, later: Duration) -> Option<String> {
-        if let Some(why) = self.paused_because() {
+    fn trouble_older_than(
+        &self,
+        unreachable_for: Duration,
+        deferred_for: Duration,
+    ) -> Option<String> {
+        if let Some(why) = self.pause_reason() {
             return Some(format!("Mail is paused: {why}."));
         }
-        let troubles = self.troubles.lock();
-        let blocked = troubles
+
+        let delivery = self.delivery.lock();
+        let blocked = delivery
             .blocked
             .as_ref()
-            .filter(|wait| wait.since.elapsed() >= unreached);
-        let waits = blocked.or_else(|| {
-            troubles
-                .waits
+            .filter(|backoff| backoff.since.elapsed() >= unreachable_for);
+        let backoff = blocked.or_else(|| {
+            delivery
+                .deferred
                 .values()
-                .find(|wait| wait.since.elapsed() >= later)
+                .find(|backoff| backoff.since.elapsed() >= deferred_for)
         });
-        let given_up = troubles
+        let given_up = delivery
             .given_up
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM);
-        let waits = waits.map(|wait| format!("Mail waits: {}.", wait.failure.why));
-        waits.or_else(|| given_up.map(|(_, why)| format!("A mail was given up: {why}.")))
+            .filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM_DURATION);
+
+        if let Some(backoff) = backoff {
+            return Some(format!("Mail waits: {}.", backoff.failure.why));
+        }
+        given_up.map(|(_, why)| format!("A mail was given up: {why}."))
     }
 
     fn finding(&self, me: Subject) -> Option<Finding> {
@@ -335,7 +363,7 @@ impl Outbox {
         Some(Finding::new(
             Code::MailFailing,
             me,
-            self.trouble_older_than(UNREACHED_ALARM, LATER_ALARM)?,
+            self.trouble_older_than(UNREACHABLE_ALARM_AFTER, DEFERRED_ALARM_AFTER)?,
             to_do,
         ))
     }
@@ -349,21 +377,24 @@ impl Subsystem for Outbox {
 
 fn send_file(relay: &mut Relay, path: &Path) -> Result<(), Failure> {
     let mail = fs::read(path).map_err(|error| Failure {
-        kind: Kind::Later,
+        kind: FailureKind::Deferred,
         why: format!("{}: {error}", path.display()),
     })?;
+
     let (to, text) = mail.split_at(
         mail.iter()
             .position(|byte| *byte == b'\n')
             .unwrap_or_default(),
     );
     let to = String::from_utf8_lossy(to);
+
     match relay.send(&to, text.get(1..).unwrap_or_default()) {
-        Err(failure) if failure.kind != Kind::Never => Err(failure),
-        last => {
-            // Remove it before `QUIT`, because a node that ends in between would send it again.
+        Err(failure) if failure.kind != FailureKind::Rejected => Err(failure),
+        result => {
+            // Remove the file before `QUIT`, because a node that ends in between would send the
+            // mail again.
             let _gone = fs::remove_file(path);
-            last.map_err(|failure| Failure {
+            result.map_err(|failure| Failure {
                 why: format!("it was for {}, and {}", private(&to), failure.why),
                 ..failure
             })

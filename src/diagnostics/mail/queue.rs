@@ -9,26 +9,33 @@ use ringfort_base::time;
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::diagnostics::dates;
 
-/// Oldest first. A jump of the clock does not age a mail. Blocks.
-pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathBuf> {
+/// Returns the queued mails, oldest first, and deletes those that are too old. A jump of the clock
+/// does not age a mail. This blocks on disk I/O.
+pub(super) fn waiting(directory: &Path, trusted_time: Time, now_ms: u64) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .filter_map(|entry| Some(entry.ok()?.path()));
     let mut paths: Vec<PathBuf> = entries
-        .filter(|path| path.extension().is_some_and(|ending| ending == "mail"))
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "mail")
+        })
         .collect();
     paths.sort_unstable();
+
     paths.retain(|path| {
         let Some(queued_ms) = queued_ms(path) else {
             return true;
         };
         if dates::is_future(queued_ms, now_ms) {
-            // Its wait starts now. Otherwise a mail that the relay never takes would be tried until
-            // that date.
-            let _tried_again = set_queued(path, now_ms);
+            // Redate the mail to now. Otherwise a mail that the relay never takes would be tried
+            // until that future date.
+            let _retried_next_time = set_queued(path, now_ms);
         }
-        let is_old = trusted.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);
+
+        let is_old =
+            trusted_time.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);
         if is_old {
             tracing::warn!("a mail is given up: the relay did not take it for three days");
             let _gone = fs::remove_file(path);

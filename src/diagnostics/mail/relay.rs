@@ -1,5 +1,5 @@
-//! The SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has its
-//! own timeout.
+//! Runs the SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has
+//! its own timeout.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -24,29 +24,30 @@ use ringfort_runtime::worker;
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the reply to a whole mail. Giving up early sends it twice (RFC 5321 §4.5.3.2.6).
 const MAIL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Nothing depends on the answer to `QUIT`.
+/// The timeout for `QUIT` is short, because nothing depends on its reply.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a mail failed, classified by how to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// No mail can be sent now.
-    Unreached,
-    /// No mail can be sent, and each further attempt may lock the account.
+pub(crate) enum FailureKind {
+    /// No mail can be sent now, for example because the relay cannot be reached.
+    Unreachable,
+    /// The login failed, so no mail can be sent, and each further attempt may lock the account.
     Login,
-    /// A 4xx for this mail.
-    Later,
-    /// A 5xx for this mail: RFC 5321 §4.2.1 says not to repeat it.
-    Never,
+    /// This mail failed for now, for example with a 4xx reply.
+    Deferred,
+    /// This mail failed for good, for example with a 5xx reply. RFC 5321 §4.2.1 says not to repeat
+    /// it.
+    Rejected,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
-    pub kind: Kind,
+    pub kind: FailureKind,
     pub why: String,
 }
 
-impl Kind {
+impl FailureKind {
     fn because(self, why: impl ToString) -> Failure {
         Failure {
             kind: self,
@@ -63,87 +64,90 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// Connects, and runs `work` on a blocking thread.
-    pub async fn with<T: Send + 'static>(
+    pub async fn with_session<T: Send + 'static>(
         options: &MailOptions,
-        patience: Duration,
+        timeout: Duration,
         work: impl FnOnce(&mut Self) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        let unreached = |why: String| {
-            Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)))
+        let unreachable_error = |why: String| {
+            FailureKind::Unreachable.because(format!("the relay is not reached: {}", private(&why)))
         };
         let (host, port, security) = parse_relay_url(&options.server)
-            .ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
+            .ok_or_else(|| FailureKind::Unreachable.because("`mail_server` is no address"))?;
         // A configuration file can set what the cluster's settings refuse.
-        check_login(&options.server, &options.user).map_err(|why| Kind::Login.because(why))?;
+        check_login(&options.server, &options.user)
+            .map_err(|why| FailureKind::Login.because(why))?;
 
         let addresses = resolve::resolve(&host, port)
             .await
-            .map_err(|error| unreached(words(error)))?;
+            .map_err(|error| unreachable_error(error_text(error)))?;
         let options = options.clone();
-        let talking = move || {
-            let mut last = "it has no address".to_owned();
+        let session = move || {
+            let mut last_error = "it has no address".to_owned();
             for address in addresses {
-                match (Way {
+                let connector = Connector {
                     options: &options,
                     host: &host,
                     address,
                     security,
-                    patience,
-                })
-                .connect()
-                {
+                    timeout,
+                };
+                match connector.connect() {
                     Ok(connection) => {
                         return Ok(work(&mut Self {
                             connection,
                             options,
                         }));
                     }
-                    Err(why) => last = why,
+                    Err(why) => last_error = why,
                 }
             }
-            Ok(Err(unreached(last)))
+            Ok(Err(unreachable_error(last_error)))
         };
-        worker::block("sending a mail", talking)
+        worker::block("sending a mail", session)
             .await
-            .map_err(|error| Kind::Unreached.because(error))?
+            .map_err(|error| FailureKind::Unreachable.because(error))?
     }
 
-    /// The parameters of the extension `word` in the relay's EHLO reply.
-    fn offers(&mut self, word: &str) -> Option<String> {
-        let answer = self
+    /// Returns the parameters of the extension `keyword` in the relay's EHLO reply.
+    fn extension_parameters(&mut self, keyword: &str) -> Option<String> {
+        let reply = self
             .connection
             .command(Ehlo::new(ClientId::Domain(self.options.host.clone())))
             .ok()?;
-        answer.message().find_map(|line| {
+        reply.message().find_map(|line| {
             Some(
                 line.to_ascii_uppercase()
-                    .strip_prefix(word)?
+                    .strip_prefix(keyword)?
                     .trim()
                     .to_owned(),
             )
         })
     }
 
-    /// The largest mail that the relay accepts, in bytes, if it announces that (RFC 1870).
+    /// Returns the size in bytes of the largest mail that the relay accepts, if it announces that
+    /// (RFC 1870).
     pub(super) fn size_limit(&mut self) -> Option<usize> {
-        self.offers("SIZE ")?
+        self.extension_parameters("SIZE ")?
             .parse()
             .ok()
             .filter(|limit| *limit > 0)
     }
 
-    /// Does nothing without a user.
+    /// Logs in, if a user is configured.
     pub(super) fn log_in(&mut self) -> Result<(), Failure> {
         if self.options.user.is_empty() {
             return Ok(());
         }
+
         let password = self
             .options
             .password()
-            .map_err(|why| Kind::Login.because(why))?;
+            .map_err(|why| FailureKind::Login.because(why))?;
         let password = password.ok_or_else(|| {
-            Kind::Login.because("`mail_user` is set, and no password for this relay")
+            FailureKind::Login.because("`mail_user` is set, and no password for this relay")
         })?;
+
         if self
             .connection
             .server_info()
@@ -151,29 +155,30 @@ impl Relay {
             .is_none()
         {
             let offered = self
-                .offers("AUTH ")
+                .extension_parameters("AUTH ")
                 .unwrap_or_else(|| "no login".to_owned());
             let why = format!(
                 "the relay offers {offered}, and Ringfort logs in by PLAIN or LOGIN; use a connector without a login"
             );
-            return Err(Kind::Login.because(why));
+            return Err(FailureKind::Login.because(why));
         }
-        let done = self.connection.auth(
+
+        let result = self.connection.auth(
             DEFAULT_MECHANISMS,
             &Credentials::new(self.options.user.clone(), password),
         );
-        done.map(drop).map_err(
-            |error| match error.status().filter(|_| error.is_permanent()) {
-                Some(code) => Kind::Login.because(format!(
-                    "the relay refused the user or the password ({code}): {}",
-                    private(&said(&error))
-                )),
-                None => Kind::Unreached.because(format!(
-                    "the login at the relay failed: {}",
-                    private(&said(&error))
-                )),
-            },
-        )
+        let Err(error) = result else {
+            return Ok(());
+        };
+
+        let reason = private(&describe_error(&error));
+        match error.status() {
+            Some(code) if error.is_permanent() => Err(FailureKind::Login.because(format!(
+                "the relay refused the user or the password ({code}): {reason}"
+            ))),
+            Some(_) | None => Err(FailureKind::Unreachable
+                .because(format!("the login at the relay failed: {reason}"))),
+        }
     }
 
     /// Logs in and sends a mail to one recipient.
@@ -181,44 +186,48 @@ impl Relay {
         self.send_within(MAIL_TIMEOUT, to, mail)
     }
 
-    /// `timeout` is for the reply to the whole mail.
+    /// Works like [`Self::send`], with `timeout` for the reply to the whole mail.
     pub(super) fn send_within(
         &mut self,
         timeout: Duration,
         to: &str,
         mail: &[u8],
     ) -> Result<(), Failure> {
-        self.begin(&[to.to_owned()], !mail.is_ascii())?;
+        self.send_envelope(&[to.to_owned()], !mail.is_ascii())?;
         self.connection
             .command(Data)
-            .map_err(|error| refused(&error))?;
+            .map_err(|error| classify_error(&error))?;
         self.connection
             .set_timeout(Some(timeout))
-            .map_err(|error| Kind::Later.because(error))?;
+            .map_err(|error| FailureKind::Deferred.because(error))?;
         self.connection
             .message(mail)
             .map(drop)
-            .map_err(|error| refused(&error))
+            .map_err(|error| classify_error(&error))
     }
 
     /// Checks whether the relay would accept a mail for these recipients.
     pub(crate) fn try_recipients(&mut self, to: &[String]) -> Result<(), Failure> {
-        self.begin(to, false)
+        self.send_envelope(to, false)
     }
 
-    fn begin(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), Failure> {
+    /// Logs in, and sends `MAIL FROM` and one `RCPT TO` for each recipient.
+    fn send_envelope(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), Failure> {
         self.log_in()?;
+
         let address = |text: &str| {
-            let wrong = |_| Kind::Never.because(format!("{} is no mail address", private(text)));
+            let invalid =
+                |_| FailureKind::Rejected.because(format!("{} is no mail address", private(text)));
             text.parse::<Mailbox>()
                 .map(|mailbox| mailbox.email)
-                .map_err(wrong)
+                .map_err(invalid)
         };
         let from = address(&self.options.from)?;
         let to = to
             .iter()
             .map(|to| address(to))
             .collect::<Result<Vec<_>, _>>()?;
+
         let parameters = [
             to.iter()
                 .chain([&from])
@@ -226,14 +235,17 @@ impl Relay {
                 .then_some(MailParameter::SmtpUtfEight),
             is_eight_bit.then_some(MailParameter::Body(MailBodyParameter::EightBitMime)),
         ];
-        let begun = self.connection.command(Mail::new(
-            Some(from),
-            parameters.into_iter().flatten().collect(),
-        ));
-        let mut named = to.into_iter().map(|to| Rcpt::new(to, Vec::new()));
-        begun
-            .and_then(|_| named.try_for_each(|to| self.connection.command(to).map(drop)))
-            .map_err(|error| refused(&error))
+
+        let mail_from = Mail::new(Some(from), parameters.into_iter().flatten().collect());
+        self.connection
+            .command(mail_from)
+            .map_err(|error| classify_error(&error))?;
+        for recipient in to {
+            self.connection
+                .command(Rcpt::new(recipient, Vec::new()))
+                .map_err(|error| classify_error(&error))?;
+        }
+        Ok(())
     }
 }
 
@@ -245,16 +257,16 @@ impl Drop for Relay {
     }
 }
 
-/// One address of the relay.
-struct Way<'w> {
+/// Connects to one address of the relay.
+struct Connector<'w> {
     options: &'w MailOptions,
     host: &'w str,
     address: SocketAddr,
     security: Security,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Way<'_> {
+impl Connector<'_> {
     fn connect(&self) -> Result<SmtpConnection, String> {
         let MailOptions {
             user, authorities, ..
@@ -264,67 +276,82 @@ impl Way<'_> {
         let is_local = self.address.ip().is_loopback()
             && user.is_empty()
             && self.security == Security::StartTls;
+
         if self.security == Security::None || (is_local && authorities.is_none()) {
-            return self.greet(None).map_err(|error| self.explained(&error));
+            return self
+                .greet(None)
+                .map_err(|error| self.describe_with_advice(&error));
         }
+
         let roots = roots::load(authorities.as_deref())
             .map_err(|error| format!("{error}; give them in `mail_ca`"))?;
         let mut tls =
             TlsParameters::builder(self.host.to_owned()).certificate_store(CertificateStore::None);
         for root in &roots {
-            tls = tls.add_root_certificate(Certificate::from_der(root.to_vec()).map_err(words)?);
+            tls =
+                tls.add_root_certificate(Certificate::from_der(root.to_vec()).map_err(error_text)?);
         }
-        let error = match self.secure(&tls.clone().build_rustls().map_err(words)?, is_local) {
+        let error = match self
+            .connect_with_tls(&tls.clone().build_rustls().map_err(error_text)?, is_local)
+        {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
-        if authorities.is_some() && is_of_certificate(&error) {
+
+        if authorities.is_some() && is_certificate_error(&error) {
             // `mail_ca` may be the relay's own certificate, which the rules for authorities reject.
             // lettre still checks that the relay has its key, and nothing but the greeting is sent
             // before the comparison.
-            let any = tls
+            let unverified = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true);
-            let is_given = |it: &SmtpConnection| {
-                it.peer_certificate()
-                    .is_ok_and(|shown| roots.iter().any(|root| **root == shown))
+            let has_configured_certificate = |connection: &SmtpConnection| {
+                connection
+                    .peer_certificate()
+                    .is_ok_and(|certificate| roots.iter().any(|root| **root == certificate))
             };
             if let Some(connection) = self
-                .secure(&any.build_rustls().map_err(words)?, false)
+                .connect_with_tls(&unverified.build_rustls().map_err(error_text)?, false)
                 .ok()
-                .filter(is_given)
+                .filter(has_configured_certificate)
             {
                 return Ok(connection);
             }
         }
-        Err(self.explained(&error))
+
+        Err(self.describe_with_advice(&error))
     }
 
     fn greet(&self, tls: Option<&TlsParameters>) -> Result<SmtpConnection, Error> {
         SmtpConnection::connect(
             self.address,
-            Some(self.patience),
+            Some(self.timeout),
             &ClientId::Domain(self.options.host.clone()),
             tls,
             None,
         )
     }
 
-    fn secure(&self, tls: &TlsParameters, may_be_plain: bool) -> Result<SmtpConnection, Error> {
+    fn connect_with_tls(
+        &self,
+        tls: &TlsParameters,
+        may_be_plain: bool,
+    ) -> Result<SmtpConnection, Error> {
         let mut connection = self.greet((self.security == Security::Tls).then_some(tls))?;
+
         if self.security == Security::StartTls && (connection.can_starttls() || !may_be_plain) {
             connection.starttls(tls, &ClientId::Domain(self.options.host.clone()))?;
         }
         Ok(connection)
     }
 
-    fn explained(&self, error: &Error) -> String {
+    fn describe_with_advice(&self, error: &Error) -> String {
         let advice = match io_kind(error) {
-            _ if is_of_certificate(error) => format!("; {}", self.options.certificate_advice()),
+            _ if is_certificate_error(error) => format!("; {}", self.options.certificate_advice()),
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
                 "; many relays listen on port 25: add :25".to_owned()
             }
-            // lettre has no other mark for a missing STARTTLS than that the client gave up.
+            // lettre reports a missing STARTTLS only as an error of the client.
             _ if self.security == Security::StartTls
                 && (error.is_client() || is_tls_failure(error)) =>
             {
@@ -335,7 +362,7 @@ impl Way<'_> {
             }
             Some(_) | None => String::new(),
         };
-        format!("{}: {}{advice}", self.address, said(error))
+        format!("{}: {}{advice}", self.address, describe_error(error))
     }
 }
 
@@ -351,29 +378,35 @@ fn tls_error(error: &Error) -> Option<&rustls::Error> {
     })
 }
 
-fn is_of_certificate(error: &Error) -> bool {
+fn is_certificate_error(error: &Error) -> bool {
     matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
-/// 454 is "TLS not available" (RFC 3207 §4).
+/// Returns whether TLS failed. Status 454 means "TLS not available" (RFC 3207 §4).
 fn is_tls_failure(error: &Error) -> bool {
     tls_error(error).is_some() || error.status().map(u16::from) == Some(454)
 }
 
-fn refused(error: &Error) -> Failure {
-    let text = private(&said(error));
+fn classify_error(error: &Error) -> Failure {
+    let text = private(&describe_error(error));
     match error.status().map(u16::from) {
-        // "Authentication required" (RFC 4954 §6).
-        Some(530) => Kind::Login.because(format!(
+        // Status 530 means "Authentication required" (RFC 4954 §6).
+        Some(530) => FailureKind::Login.because(format!(
             "the relay asks for a login or for TLS (530): {text}"
         )),
-        Some(code @ 500..) => Kind::Never.because(format!("the relay refused it ({code}): {text}")),
-        Some(code) => Kind::Later.because(format!("the relay puts it off ({code}): {text}")),
-        None => Kind::Later.because(format!("the connection to the relay failed: {text}")),
+        Some(code @ 500..) => {
+            FailureKind::Rejected.because(format!("the relay refused it ({code}): {text}"))
+        }
+        Some(code) => {
+            FailureKind::Deferred.because(format!("the relay puts it off ({code}): {text}"))
+        }
+        None => {
+            FailureKind::Deferred.because(format!("the connection to the relay failed: {text}"))
+        }
     }
 }
 
-fn words(error: impl ToString) -> String {
+fn error_text(error: impl ToString) -> String {
     error.to_string()
 }
 
@@ -383,8 +416,9 @@ fn io_kind(error: &Error) -> Option<ErrorKind> {
         .map(std::io::Error::kind)
 }
 
-/// Rewords a timeout, which the system calls "resource temporarily unavailable".
-fn said(error: &Error) -> String {
+/// Describes an error. A timeout is reworded, because the system calls it "resource temporarily
+/// unavailable".
+fn describe_error(error: &Error) -> String {
     match std::error::Error::source(error) {
         _ if io_kind(error) == Some(ErrorKind::WouldBlock) => {
             "it did not answer in time".to_owned()

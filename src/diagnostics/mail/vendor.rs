@@ -1,4 +1,5 @@
-//! The mails that check-ins cause: the summary for the vendor, and notices for the site's admins.
+//! Sends the mails that check-ins cause: the summary for the vendor, and notices for the site's
+//! admins.
 
 use lettre::message::{MultiPart, SinglePart};
 
@@ -23,7 +24,7 @@ impl Mailer {
             .ok_or_else(no_relay)?
             .addressed_to(vec![to.to_owned()]);
 
-        let (ending, bytes) = match &settings.support.key {
+        let (extension, bytes) = match &settings.support.key {
             Some(key) => (
                 "json.age",
                 sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?,
@@ -32,7 +33,7 @@ impl Mailer {
         };
         let cluster = self.cluster.who.cluster;
         // A longer name would be folded as RFC 2231 says, which `munpack` cannot read.
-        let name = format!("summary-{:.8}.{ending}", cluster.to_string());
+        let name = format!("summary-{:.8}.{extension}", cluster.to_string());
         let parts = MultiPart::mixed()
             .singlepart(SinglePart::plain(
                 "`ringfort bundle summary` reads the attachment.\n".to_owned(),
@@ -57,12 +58,8 @@ impl Mailer {
             return Ok(());
         };
 
-        self.outbox
-            .queue(
-                options,
-                options.text(subject, text).map_err(NodeError::Unsuitable)?,
-            )
-            .await?;
+        let mail = options.text(subject, text).map_err(NodeError::Unsuitable)?;
+        self.outbox.queue(options, mail).await?;
         self.outbox.wake.notify_one();
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{PeerAnswer, judge};
+use super::{PeerResponse, find_lost_voters};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_control::recover::SurvivorState;
 use ringfort_control::types::{EntryId, Members};
@@ -20,13 +20,13 @@ fn id(index: u64) -> Option<EntryId> {
 /// The state of node 1, whose last entry is 5, in a group of these voters.
 fn known(voters: &[u64]) -> SurvivorState {
     let mut state = State::default();
-    let birth = ClusterIdentity {
+    let identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [3; 32],
     };
-    state.apply(Command::Begin(birth)).unwrap();
+    state.apply(Command::Begin(identity)).unwrap();
     let members = Members {
         voters: vec![voters.iter().copied().collect()],
         learners: [9].into(),
@@ -40,19 +40,19 @@ fn known(voters: &[u64]) -> SurvivorState {
     }
 }
 
-fn verdict(known: &SurvivorState, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
-    let said: BTreeMap<_, _> = said
+fn verdict(known: &SurvivorState, responses: &[(u64, PeerResponse)]) -> Result<Vec<u64>, String> {
+    let responses: BTreeMap<_, _> = responses
         .iter()
-        .map(|(node, said)| (NodeId(*node), said.clone()))
+        .map(|(node, response)| (NodeId(*node), response.clone()))
         .collect();
-    Ok(judge(NodeId(1), true, known, &said)?
+    Ok(find_lost_voters(NodeId(1), true, known, &responses)?
         .into_iter()
         .map(|node| node.0)
         .collect())
 }
 
-fn silent() -> PeerAnswer {
-    PeerAnswer::Nothing("it is gone".to_owned())
+fn silent() -> PeerResponse {
+    PeerResponse::Silent("it is gone".to_owned())
 }
 
 #[test]
@@ -70,18 +70,18 @@ fn a_survivor_goes_on_without_the_voters_that_are_silent() {
     assert_eq!(
         verdict(
             &three,
-            &[(2, silent()), (3, silent()), (9, PeerAnswer::Here(id(4)))]
+            &[(2, silent()), (3, silent()), (9, PeerResponse::Up(id(4)))]
         ),
         Ok(vec![2, 3])
     );
     let five = known(&[1, 2, 3, 4, 5]);
-    let one_is_there = [
-        (2, PeerAnswer::Here(id(5))),
+    let one_is_up = [
+        (2, PeerResponse::Up(id(5))),
         (3, silent()),
         (4, silent()),
         (5, silent()),
     ];
-    assert_eq!(verdict(&five, &one_is_there), Ok(vec![3, 4, 5]));
+    assert_eq!(verdict(&five, &one_is_up), Ok(vec![3, 4, 5]));
     // A learner may be all that is left.
     assert_eq!(
         verdict(
@@ -97,13 +97,13 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     let three = known(&[1, 2, 3]);
     for node in [2, 9] {
         let refused =
-            verdict(&three, &[(node, PeerAnswer::Here(id(6))), (3, silent())]).unwrap_err();
+            verdict(&three, &[(node, PeerResponse::Up(id(6))), (3, silent())]).unwrap_err();
         assert!(
             refused.contains(&format!("machine {node} can be reached and knows more")),
             "{refused}"
         );
     }
-    let refused = verdict(&three, &[(2, PeerAnswer::Here(id(5))), (3, silent())]).unwrap_err();
+    let refused = verdict(&three, &[(2, PeerResponse::Up(id(5))), (3, silent())]).unwrap_err();
     assert!(
         refused.contains("a majority of the voters is there"),
         "{refused}"
@@ -114,11 +114,11 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
             .contains("a majority"),
         "a lone node has lost nothing"
     );
-    let refused = verdict(&three, &[(2, PeerAnswer::Later), (3, silent())]).unwrap_err();
+    let refused = verdict(&three, &[(2, PeerResponse::Later), (3, silent())]).unwrap_err();
     assert!(refused.contains("later generation"), "{refused}");
     let refused = verdict(
         &three,
-        &[(2, PeerAnswer::Removed("gone".to_owned())), (3, silent())],
+        &[(2, PeerResponse::Removed("gone".to_owned())), (3, silent())],
     )
     .unwrap_err();
     assert!(refused.contains("machine 2 says: gone"), "{refused}");
@@ -127,7 +127,7 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
 #[test]
 fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
     let three = known(&[1, 2, 3]);
-    let not_voting = |index| PeerAnswer::NotVoting(id(index));
+    let not_voting = |index| PeerResponse::NotVoting(id(index));
     assert_eq!(
         verdict(&three, &[(2, not_voting(4)), (3, not_voting(4))]),
         Ok(vec![])
@@ -142,28 +142,28 @@ fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
             .contains("knows more")
     );
     assert!(
-        verdict(&three, &[(2, not_voting(4)), (3, PeerAnswer::Here(id(5)))])
+        verdict(&three, &[(2, not_voting(4)), (3, PeerResponse::Up(id(5)))])
             .unwrap_err()
             .contains("a majority")
     );
 
-    let one_votes = [(NodeId(2), PeerAnswer::Here(id(5))), (NodeId(3), silent())].into();
+    let one_votes = [(NodeId(2), PeerResponse::Up(id(5))), (NodeId(3), silent())].into();
     assert_eq!(
-        judge(NodeId(1), false, &three, &one_votes),
+        find_lost_voters(NodeId(1), false, &three, &one_votes),
         Ok([NodeId(3)].into())
     );
 }
 
 #[test]
 fn a_peer_with_another_history_allows_a_recovery_beside_a_majority_and_stays_a_member() {
-    let diverged = PeerAnswer::Diverged {
+    let diverged = PeerResponse::Diverged {
         own_buckets: Vec::new(),
         last_change: String::new(),
     };
     assert_eq!(
         verdict(
             &known(&[1, 2, 3]),
-            &[(2, PeerAnswer::Here(id(5))), (3, diverged)]
+            &[(2, PeerResponse::Up(id(5))), (3, diverged)]
         ),
         Ok(vec![])
     );

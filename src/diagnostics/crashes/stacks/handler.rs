@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, mem, ptr};
 
 use super::{
-    Header, NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, stack_start,
+    NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, SnapshotHeader,
+    stack_start,
 };
 
 pub(super) const FATAL_SIGNALS: [c_int; 5] = [
@@ -25,17 +26,17 @@ pub(super) const FATAL_SIGNALS: [c_int; 5] = [
     libc::SIGABRT,
 ];
 
-/// Asks a thread for a snapshot. A process without the handler ignores it.
+/// This signal makes a thread take a snapshot. A process without the handler ignores it.
 const SNAPSHOT_SIGNAL: c_int = libc::SIGURG;
 
-struct State {
+struct HandlerState {
     buffer: File,
     next_slot: AtomicU32,
     /// The earlier actions of [`FATAL_SIGNALS`].
     previous: [libc::sigaction; FATAL_SIGNALS.len()],
 }
 
-static STATE: OnceLock<State> = OnceLock::new();
+static STATE: OnceLock<HandlerState> = OnceLock::new();
 
 pub(super) fn install(buffer: File) -> io::Result<()> {
     // SAFETY: all zeroes are a valid `sigaction`.
@@ -45,7 +46,7 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
         // SAFETY: this only reads the current action into a valid struct.
         check(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
     }
-    STATE.get_or_init(|| State {
+    STATE.get_or_init(|| HandlerState {
         buffer,
         next_slot: AtomicU32::new(0),
         previous,
@@ -66,7 +67,8 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
     Ok(())
 }
 
-/// If this fails, the report says that the thread left no snapshot.
+/// Signals a thread to take a snapshot. A failure is ignored, because the report then shows that
+/// the thread left none.
 pub(super) fn request_snapshot(pid: i32, thread_id: i32) {
     // SAFETY: the call takes no pointer.
     unsafe { libc::syscall(libc::SYS_tgkill, pid, thread_id, SNAPSHOT_SIGNAL) };
@@ -88,7 +90,7 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
     unsafe {
         let errno = *libc::__errno_location();
         let is_fault = (*info).si_code > 0;
-        let header = Header {
+        let header = SnapshotHeader {
             thread_id: libc::gettid(),
             signal,
             is_external: !is_fault && (*info).si_pid() != libc::getpid(),
@@ -116,7 +118,7 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
     }
 }
 
-fn write_snapshot(state: &State, header: &Header) {
+fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
     // The file cannot grow, so writes beyond its last slot fail.
     let slot = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
     let write = |source: *const c_void, bytes: usize, offset: u64| {
@@ -153,8 +155,8 @@ fn write_snapshot(state: &State, header: &Header) {
     write(name.as_ptr().cast(), NAME_BYTES, NAME_OFFSET);
 
     // The header comes last, because it marks the slot as complete.
-    let words = header.encode();
-    write(words.as_ptr().cast(), size_of_val(&words), 0);
+    let encoded = header.encode();
+    write(encoded.as_ptr().cast(), size_of_val(&encoded), 0);
 }
 
 #[cfg(target_arch = "x86_64")]

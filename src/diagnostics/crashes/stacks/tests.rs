@@ -1,4 +1,4 @@
-//! Real faults for which a node has no drill, and the order of threads after a hang.
+//! Tests real faults that a node cannot trigger on demand, and the order of threads after a hang.
 
 use std::hint::black_box;
 use std::os::unix::process::ExitStatusExt;
@@ -75,9 +75,9 @@ fn a_bus_error_names_its_function() {
     fn read_truncated_file() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let words = memory::shared_words(&file, 1).unwrap();
+        let mapped = memory::shared_words(&file, 1).unwrap();
         file.set_len(0).unwrap();
-        black_box(words[0].load(Ordering::SeqCst));
+        black_box(mapped[0].load(Ordering::SeqCst));
     }
 
     let (signal, Backtrace { thread, lines, .. }) = crash_child(read_truncated_file);

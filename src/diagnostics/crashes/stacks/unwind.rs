@@ -15,7 +15,8 @@ use object::{
 use super::{Registers, StackCopy};
 use ringfort_base::{module_name, program};
 
-/// Frames of one thread. Those further out belong to the runtime, or repeat a recursion.
+/// At most this many frames of a thread are unwound. Those further out belong to the runtime, or
+/// repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
 /// The symbols are indexed by blocks of code of this size, which is faster than sorting them.
@@ -84,10 +85,10 @@ impl<'a> Unwinder<'a> {
         })
     }
 
-    /// The functions on a stack, innermost first.
+    /// Returns the functions on a stack, innermost first.
     pub(super) fn functions(&self, copy: &StackCopy) -> Vec<String> {
         let registers = copy.registers;
-        let word_at = |address: u64| {
+        let u64_at = |address: u64| {
             let offset = usize::try_from(address.checked_sub(copy.start)?).ok()?;
             copy.memory
                 .get(offset..)?
@@ -95,11 +96,14 @@ impl<'a> Unwinder<'a> {
                 .copied()
                 .map(u64::from_ne_bytes)
         };
-        let mut read = |address| word_at(address).ok_or(());
+        let mut read = |address| u64_at(address).ok_or(());
         let mut cache: CacheNative = CacheNative::new();
-        let mut frames =
-            self.tables
-                .iter_frames(registers.pc, native(registers), &mut cache, &mut read);
+        let mut frames = self.tables.iter_frames(
+            registers.pc,
+            native_registers(registers),
+            &mut cache,
+            &mut read,
+        );
 
         // An error means that the snapshot ends here or is corrupt. The frames before it are still
         // valid.
@@ -107,14 +111,15 @@ impl<'a> Unwinder<'a> {
         // Never print an unknown address: on a corrupt stack it may be customer data.
         frames
             .map(|frame| {
-                self.name(frame.address_for_lookup())
+                self.function_name(frame.address_for_lookup())
                     .unwrap_or_else(|| "<unknown>".to_owned())
             })
             .collect()
     }
 
-    fn name(&self, address: u64) -> Option<String> {
-        // A function that started earlier is in the nearest block that has any.
+    fn function_name(&self, address: u64) -> Option<String> {
+        // A function that starts before this address's block is in the nearest earlier block that
+        // is not empty.
         let candidates = self
             .blocks
             .get(..=block_of(address))?
@@ -139,12 +144,12 @@ fn block_of(address: u64) -> usize {
 }
 
 #[cfg(target_arch = "x86_64")]
-fn native(registers: Registers) -> UnwindRegsNative {
+fn native_registers(registers: Registers) -> UnwindRegsNative {
     UnwindRegsNative::new(registers.pc, registers.sp, registers.fp)
 }
 
 #[cfg(target_arch = "aarch64")]
-fn native(registers: Registers) -> UnwindRegsNative {
+fn native_registers(registers: Registers) -> UnwindRegsNative {
     // The C library may sign return addresses in their upper bits. All of the binary lies below 4
     // GiB.
     let mask = framehop::aarch64::PtrAuthMask::from_max_known_address(u32::MAX.into());
