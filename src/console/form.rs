@@ -1,4 +1,4 @@
-//! The fields that a browser submits, each decoded once. A handler takes them as its argument
+//! Decodes the fields that a browser submits. A handler receives them as an argument of type
 //! [`Form`].
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) mod stale;
 /// The media type of a form without files.
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// The code of [`name_is_taken`].
+/// The problem code that [`name_is_taken`] returns.
 pub(crate) const TAKEN: &str = "taken";
 
 /// The size limit of the rescue console's forms.
@@ -48,24 +48,24 @@ const LARGE_FORMS: [(&str, usize); 9] = [
     (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
 ];
 
-/// Fields of a form: the largest of ours has forty members of an object with three each. Each costs
-/// memory beyond its bytes.
+/// Limits the number of fields, because each one costs memory beyond its bytes. The console's
+/// largest form edits an object with forty members, and has three fields for each.
 const FIELDS_MAX: usize = 160;
 
-/// The fields of a form, in its order.
+/// The names and values of a form's fields, in the order of submission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Form(Arc<[(String, String)]>);
 
-/// What [`receive`] leaves in the request. An unreadable body refuses only a handler that takes a
-/// form.
+/// The request extension in which [`receive`] stores the form. It keeps the error of an unreadable
+/// body, so that the request fails only if its handler takes a form.
 #[derive(Clone)]
-struct Received(Result<Form, Problem>);
+struct ReceivedForm(Result<Form, Problem>);
 
-/// Reads the fields of a `POST` for its handler, and returns them too. The file of an upload is not
-/// read yet.
+/// Reads the fields of a `POST`, stores them in the request for its handler, and returns a copy.
+/// The file of an upload is not read yet.
 pub(crate) async fn receive(node: &Node, parts: &mut Parts, body: Body) -> Form {
     let received = read(node, parts, body).await;
-    parts.extensions.insert(Received(received.clone()));
+    parts.extensions.insert(ReceivedForm(received.clone()));
     received.unwrap_or_default()
 }
 
@@ -82,27 +82,25 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
         };
         let mut upload = Upload::begin(&parts.headers, body::stream(body, stall_timeout))?;
         let fields = upload.fields().await?;
-        upload.leave_in(parts);
+        upload.store_in(parts);
         return Ok(fields);
     }
 
     check_media_type(&parts.headers)?;
-    let large = LARGE_FORMS
+    let large_form = LARGE_FORMS
         .iter()
         .find(|(path, _)| route.is_some_and(|route| route.path == *path));
-    let bytes_max = large.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
-    Form::of_bytes(
-        &body::whole(node, &parts.headers, body, bytes_max)
-            .await?
-            .bytes,
-    )
+    let bytes_max = large_form.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
+
+    let buffered = body::whole(node, &parts.headers, body, bytes_max).await?;
+    Form::from_bytes(&buffered.bytes)
 }
 
 impl FromRequestParts<Node> for Form {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
-        let Received(form) = parts.extensions.get().cloned().ok_or_else(not_a_form)?;
+        let ReceivedForm(form) = parts.extensions.get().cloned().ok_or_else(not_a_form)?;
         std::future::ready(Ok(form?)).await
     }
 }
@@ -118,22 +116,23 @@ impl Form {
     pub async fn read_small(headers: &HeaderMap, body: Body) -> Result<Self, Problem> {
         check_media_type(headers)?;
         let bytes = body::small(body, RESCUE_BYTES_MAX).await?;
-        Self::of_bytes(&bytes)
+        Self::from_bytes(&bytes)
     }
 
-    fn of_bytes(bytes: &[u8]) -> Result<Self, Problem> {
+    fn from_bytes(bytes: &[u8]) -> Result<Self, Problem> {
         let text = std::str::from_utf8(bytes).map_err(|_invalid| {
             Problem::bad_request("bad_form", "the form is not UTF-8; nothing was changed")
         })?;
         Self::parse(text)
     }
 
-    /// Reads `a=1&b=2`.
+    /// Parses URL-encoded fields such as `a=1&b=2`.
     pub fn parse(text: &str) -> Result<Self, Problem> {
         if text.split('&').count() > FIELDS_MAX {
             let detail = format!("a form has {FIELDS_MAX} fields at most; nothing was changed");
             return Err(Problem::bad_request("bad_form", detail));
         }
+
         let fields = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             Ok((decode(name)?, decode(value)?))
@@ -141,7 +140,7 @@ impl Form {
         fields.collect()
     }
 
-    /// A field's text, empty where it is missing; the first one where it is repeated.
+    /// Returns the first value of a field, or an empty string if the field is missing.
     pub fn text(&self, name: &str) -> &str {
         self.0
             .iter()
@@ -149,7 +148,7 @@ impl Form {
             .map_or("", |(_, value)| value)
     }
 
-    /// A field's text without outer spaces, unless that is empty.
+    /// Returns the trimmed value of a field, or `None` if it is empty or missing.
     pub fn given(&self, name: &str) -> Option<&str> {
         Some(self.text(name).trim()).filter(|text| !text.is_empty())
     }
@@ -162,7 +161,7 @@ impl Form {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    /// A field's whole number; none if it is empty.
+    /// Parses a field as a whole number. Returns `None` if the field is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
         let invalid = |_| invalid(name, format!("{name}: must be a whole number"));
         self.given(name)
@@ -171,12 +170,13 @@ impl Form {
             .map_err(invalid)
     }
 
-    /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC,
-    /// as the field says.
+    /// Parses the value of a `parts::time_field`. Returns `None` if the field is empty. A time
+    /// without an offset is in UTC, as the field's hint states.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
         let Some(text) = self.given(name) else {
             return Ok(None);
         };
+
         let invalid = || {
             invalid(
                 name,
@@ -186,12 +186,13 @@ impl Form {
         Period::parse(text).map(Some).ok_or_else(invalid)
     }
 
-    /// Fails unless the field holds the name of what is about to be removed. One click is made by
-    /// accident.
+    /// Fails unless the user has typed `name` into the field. Destructive actions require this,
+    /// because a single click can be an accident.
     pub fn confirm(&self, field: &str, what: &str, name: &str) -> Result<(), Problem> {
         if self.text(field).trim() == name {
             return Ok(());
         }
+
         let detail = format!("type the {what}'s name, `{name}`, to confirm; nothing was changed");
         Err(Problem::unprocessable("not_confirmed", detail).in_field(field))
     }
@@ -205,12 +206,12 @@ impl Form {
     }
 }
 
-/// The refusal of a field's value.
-pub fn invalid(field: &str, why: impl std::fmt::Display) -> Problem {
-    Problem::unprocessable("out_of_range", format!("{why}; nothing was changed")).in_field(field)
+/// Builds the error for an invalid value in `field`.
+pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Problem {
+    Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")).in_field(field)
 }
 
-/// The refusal of a form that creates something, because an existing one would be replaced.
+/// Builds the error for a form that would create something under a name that is already in use.
 pub fn name_is_taken(what: &str, name: &str) -> Problem {
     let detail = format!("there is a {what} `{name}` already; nothing was changed");
     Problem::new(StatusCode::CONFLICT, TAKEN, detail).in_field("name")
@@ -218,25 +219,21 @@ pub fn name_is_taken(what: &str, name: &str) -> Problem {
 
 /// Whether a text area came back as it was shown. A browser sends each kind of line end as CR LF.
 pub fn is_same_text(sent: &str, shown: &str) -> bool {
-    with_lf(sent) == with_lf(shown)
+    normalize_newlines(sent) == normalize_newlines(shown)
 }
 
-fn with_lf(text: &str) -> String {
+fn normalize_newlines(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
-    let media_type = headers
+    let content_type = headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    if media_type
-        .split(';')
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .eq_ignore_ascii_case(MEDIA_TYPE)
-    {
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+
+    if media_type.eq_ignore_ascii_case(MEDIA_TYPE) {
         return Ok(());
     }
     Err(not_a_form())

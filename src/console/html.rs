@@ -1,5 +1,5 @@
-//! Edits a page that a template has rendered. Templates escape all text and close every element, so
-//! a tokenizer is enough, and what is not edited stays byte for byte.
+//! Edits a page that a template has rendered. A tokenizer is enough for this, because templates
+//! escape all text and close every element. Unedited parts are copied byte for byte.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -24,15 +24,16 @@ pub struct ElementId(usize);
 
 pub struct Document<'h> {
     html: &'h str,
-    /// In the order of their start tags.
+    /// The tracked elements, in the order of their start tags.
     elements: Vec<Element>,
-    /// Replacements outside start tags.
+    /// Byte ranges of `html` with their replacements. An [`Element`] records changes to its start
+    /// tag itself.
     edits: Vec<(Range<usize>, String)>,
 }
 
 pub struct Element {
     pub name: &'static str,
-    /// The values are escaped.
+    /// The names and HTML-escaped values of the attributes.
     attributes: Vec<(String, String)>,
     start_tag: Range<usize>,
     content_end: usize,
@@ -60,36 +61,40 @@ impl<'h> Document<'h> {
         self.ids().filter(|id| self[*id].name == name).collect()
     }
 
-    pub fn descendants(&self, of: ElementId) -> Vec<ElementId> {
-        let end = self[of].content_end;
+    pub fn descendants(&self, element_id: ElementId) -> Vec<ElementId> {
+        let end = self[element_id].content_end;
         self.ids()
-            .skip(of.0 + 1)
+            .skip(element_id.0 + 1)
             .take_while(|id| self[*id].start_tag.start < end)
             .collect()
     }
 
-    /// The nearest one comes first.
-    pub fn ancestors(&self, of: ElementId) -> Vec<ElementId> {
-        std::iter::successors(self[of].parent, |id| self[*id].parent).collect()
+    /// Returns the enclosing elements, the nearest one first.
+    pub fn ancestors(&self, element_id: ElementId) -> Vec<ElementId> {
+        std::iter::successors(self[element_id].parent, |id| self[*id].parent).collect()
     }
 
     /// The content of an element that holds only text.
-    pub fn text(&self, of: ElementId) -> Cow<'h, str> {
-        unescape(self.html.get(self[of].content()).unwrap_or_default())
+    pub fn text(&self, element_id: ElementId) -> Cow<'h, str> {
+        unescape(
+            self.html
+                .get(self[element_id].content())
+                .unwrap_or_default(),
+        )
     }
 
-    pub fn set_text(&mut self, of: ElementId, text: &str) {
-        self.edits.push((self[of].content(), escape(text)));
+    pub fn set_text(&mut self, element_id: ElementId, text: &str) {
+        self.edits.push((self[element_id].content(), escape(text)));
     }
 
-    pub fn prepend(&mut self, to: ElementId, html: String) {
-        let at = self[to].start_tag.end;
-        self.edits.push((at..at, html));
+    pub fn prepend(&mut self, parent_id: ElementId, html: String) {
+        let offset = self[parent_id].start_tag.end;
+        self.edits.push((offset..offset, html));
     }
 
-    pub fn append(&mut self, to: ElementId, html: String) {
-        let at = self[to].content_end;
-        self.edits.push((at..at, html));
+    pub fn append(&mut self, parent_id: ElementId, html: String) {
+        let offset = self[parent_id].content_end;
+        self.edits.push((offset..offset, html));
     }
 
     pub fn render(mut self) -> String {
@@ -133,22 +138,22 @@ impl Element {
     pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
         self.attributes
             .iter()
-            .find(|(known, _)| known == name)
+            .find(|(key, _)| key == name)
             .map(|(_, value)| unescape(value))
     }
 
     pub fn has(&self, name: &str) -> bool {
-        self.attributes.iter().any(|(known, _)| known == name)
+        self.attributes.iter().any(|(key, _)| key == name)
     }
 
     pub fn has_class(&self, class: &str) -> bool {
         self.get("class")
-            .is_some_and(|classes| classes.split(' ').any(|it| it == class))
+            .is_some_and(|classes| classes.split(' ').any(|name| name == class))
     }
 
     pub fn set(&mut self, name: &str, value: &str) {
         self.is_changed = true;
-        match self.attributes.iter_mut().find(|(known, _)| known == name) {
+        match self.attributes.iter_mut().find(|(key, _)| key == name) {
             Some((_, old)) => *old = escape_attribute(value),
             None => self
                 .attributes
@@ -158,7 +163,7 @@ impl Element {
 
     pub fn remove(&mut self, name: &str) {
         self.is_changed |= self.has(name);
-        self.attributes.retain(|(known, _)| known != name);
+        self.attributes.retain(|(key, _)| key != name);
     }
 
     /// Sets or removes a boolean attribute.
@@ -193,14 +198,14 @@ pub fn escape(text: &str) -> String {
     escaped.to_string()
 }
 
-/// Characters that steer a terminal or the direction of text become references, so the page's
-/// source stays harmless.
+/// Escapes an attribute value. Control characters and bidirectional overrides become character
+/// references, so that the page's source is harmless in a terminal.
 fn escape_attribute(text: &str) -> String {
-    let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
+    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
     escape(text)
         .chars()
         .map(|c| {
-            if steers(c) {
+            if is_unsafe(c) {
                 format!("&#{};", u32::from(c))
             } else {
                 c.to_string()
@@ -209,7 +214,8 @@ fn escape_attribute(text: &str) -> String {
         .collect()
 }
 
-/// Only a template's own text has named references that XML lacks, and nothing compares that text.
+/// Resolves character references, or returns `html` unchanged if XML does not know one of them.
+/// Only a template's literal text has such references, and nothing compares that text.
 fn unescape(html: &str) -> Cow<'_, str> {
     quick_xml::escape::unescape(html).unwrap_or(Cow::Borrowed(html))
 }
@@ -223,11 +229,13 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
 
     let position =
         |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
+
     let mut elements: Vec<Element> = Vec::new();
     let mut open = Vec::new();
     loop {
         let start = position(&reader);
         let event = reader.read_event()?;
+
         if let Event::Start(tag) = &event
             && let Some(name) = TRACKED.into_iter().find(|name| *name == tag.name().0)
         {
@@ -236,6 +244,7 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
             if name != "input" {
                 open.push(ElementId(elements.len()));
             }
+
             let attributes = parse_attributes(tag)?;
             elements.push(Element {
                 name,

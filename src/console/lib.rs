@@ -64,7 +64,7 @@ pub fn route_set() -> RouteSet {
     RouteSet {
         rows: ROWS.get_or_init(routes::all),
         layers,
-        refuse: page::refuse_at_the_gate,
+        refuse: page::rejection_response,
         under: "/",
     }
 }

@@ -1,12 +1,12 @@
-//! `/live`: server-sent events that keep an open page true. At every beat of the node the header is
-//! rendered again, and with `?page=` that whole page. The stream ends when the node stops, or the
-//! visitor loses a right.
+//! `/live`: server-sent events that keep an open page up to date. At every beat of the node's
+//! sampler, the header is rendered again, and so is the page that `?page=` names. The stream ends
+//! when the node stops or the visitor loses a right.
 //!
 //! | event | data |
 //! |---|---|
 //! | `frame`, `main` | the content of that part of the page, if it has changed |
 //! | `problem` | why the page cannot be rendered; empty once it can be again |
-//! | `beat` | the time. It comes last, so all that precedes it is as of then |
+//! | `beat` | the current time. It is sent last, so the events before it are current as of then |
 //! | `end` | the browser must load the page again |
 
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ const RETRY_MS: u32 = 2000;
 /// The live part of the header.
 #[derive(Template)]
 #[template(path = "frame.html")]
-struct Frame {
+struct LiveHeader {
     page: Page,
 }
 
@@ -45,9 +45,9 @@ struct LiveStream {
     node: Node,
     responder: Arc<Responder>,
     visitor: Visitor,
-    /// The URL of the page; none if only its header is live.
+    /// The URL of the page, or `None` if only its header is live.
     page: Option<String>,
-    /// The last data of each kind of event, which is not sent again.
+    /// The data last sent for each kind of event. Unchanged data is not sent again.
     sent: BTreeMap<&'static str, String>,
     beat: watch::Receiver<u64>,
     has_ended: bool,
@@ -64,11 +64,13 @@ pub(crate) async fn stream(
     let page = Query::parse(&parts.uri, &["page"])?
         .text("page")?
         .map(str::to_owned);
+
     if let Some(url) = &page {
         let unknown = || Problem::bad_request("bad_parameter", "`page` is no page of the console");
-        let route = dispatch::page_route(url)
-            .filter(|_| page::local_path(url) == url)
-            .ok_or_else(unknown)?;
+        let route = dispatch::page_route(url).ok_or_else(unknown)?;
+        if page::local_path(url) != url {
+            return Err(unknown().into());
+        }
         dispatch::check_access(&visitor.visit.caller, route)?;
     }
 
@@ -85,6 +87,7 @@ pub(crate) async fn stream(
         has_ended: false,
         _permit: permit,
     };
+
     let events = stream::unfold(live, |mut live| async {
         let events = Box::pin(live.next()).await?;
         Some((Ok::<Bytes, Infallible>(events.into()), live))
@@ -93,7 +96,8 @@ pub(crate) async fn stream(
 }
 
 impl LiveStream {
-    /// The events of the next beat; the first come at once. `None` at the end.
+    /// Waits for the next beat and returns its events, or `None` when the stream has ended. The
+    /// first call does not wait.
     async fn next(&mut self) -> Option<String> {
         let mut events = String::new();
         if self.has_ended {
@@ -108,7 +112,7 @@ impl LiveStream {
         }
 
         let id = *self.beat.borrow_and_update();
-        if self.has_lost_a_right() {
+        if self.has_lost_access() {
             self.has_ended = true;
             write_event(&mut events, id, "end", "signed out");
             return Some(events);
@@ -120,12 +124,14 @@ impl LiveStream {
                 self.sent.insert(name, data);
             }
         }
+
         write_event(&mut events, id, "beat", &WallTime::now().rfc3339());
         Some(events)
     }
 
-    /// Pages are rendered with the rights that the visitor had when the stream began.
-    fn has_lost_a_right(&self) -> bool {
+    /// Whether the visitor has lost a right since the stream began. The stream must then end,
+    /// because it renders pages with the original rights.
+    fn has_lost_access(&self) -> bool {
         let caller = &self.visitor.visit.caller;
         let needs = [
             Need::Observe,
@@ -139,7 +145,7 @@ impl LiveStream {
             .any(|need| caller.may(need) && !self.node.access.is_still_allowed(caller, need))
     }
 
-    /// The data of each kind of event.
+    /// Renders the current data for each kind of event.
     async fn render(&self) -> Vec<(&'static str, String)> {
         let mut parts = Vec::new();
         let mut problem = None;
@@ -167,7 +173,7 @@ impl LiveStream {
         let page = respond::complete(
             &page,
             &Visit {
-                here: url.to_owned(),
+                current_url: url.to_owned(),
                 ..self.visitor.visit.clone()
             },
         )?;
@@ -182,14 +188,15 @@ impl LiveStream {
 
     fn render_frame(&self) -> Result<String, Problem> {
         let visit = &self.visitor.visit;
-        let frame = page::to_html(&Frame {
+        let frame = page::to_html(&LiveHeader {
             page: Page::new(&self.node, visit, Section::Outside, ""),
         })?;
         respond::complete(&frame, visit)
     }
 }
 
-/// Each line of an event's data has a prefix of its own. A browser also ends a line at a lone CR.
+/// Appends one event. Each line of its data needs a `data:` prefix, and a browser also treats a
+/// lone CR as a line end.
 fn write_event(events: &mut String, id: u64, name: &str, data: &str) {
     events.push_str(&format!("id: {id}\nevent: {name}\n"));
     for line in data.replace("\r\n", "\n").split(['\r', '\n']) {

@@ -25,19 +25,20 @@ const CODE_PARAM: Param = Param::from_pattern(LINK);
 pub const LINK: &str = "/sign-in/link/{code}";
 pub const TO_APP: &str = web::sign_in::CONSOLE_PATH;
 
-/// Leads on by a refresh, where a redirect would not do.
+/// A page that forwards the browser with a `Refresh` header, for the cases in which a redirect
+/// would not work.
 #[derive(Template)]
 #[template(path = "signed_on.html")]
-struct SignedOn<'n> {
+struct ForwardPage<'n> {
     page: Page,
     next: &'n str,
 }
 
 #[derive(Template)]
 #[template(path = "sign_in.html")]
-struct SignIn {
+struct SignInPage {
     page: Page,
-    /// What the visitor signs in to: the app, or this machine.
+    /// The name of the app or machine that the visitor signs in to.
     destination: String,
     next: String,
     has_provider: bool,
@@ -45,7 +46,7 @@ struct SignIn {
     failure: Option<String>,
 }
 
-impl SignIn {
+impl SignInPage {
     fn new(node: &Node, visit: &Visit, next: &str) -> Self {
         let app = node
             .app
@@ -66,35 +67,42 @@ impl SignIn {
 
 #[derive(Template)]
 #[template(path = "claim.html")]
-struct Claim {
+struct ClaimPage {
     page: Page,
 }
 
-pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri: Uri) -> Answer {
+pub async fn sign_in_form(
+    State(node): State<Node>,
+    visit: Visit,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Answer {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/"));
-    let answer = if visit.partial {
-        // A fragment was asked for after the session ended: the whole page has to go.
-        Ok(whole_page(&headers))
+
+    let response = if visit.is_htmx {
+        // htmx requested a fragment after the session ended, so the whole page must be replaced.
+        Ok(htmx_sign_in_redirect(&headers))
     } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
         Ok(page::see_other("/claim"))
     } else {
-        page::render(&SignIn::new(&node, &visit, next))
+        page::render(&SignInPage::new(&node, &visit, next))
     };
-    std::future::ready(answer).await
+    std::future::ready(response).await
 }
 
-/// Tells htmx to load the sign-in instead of the page that it is on.
-fn whole_page(headers: &HeaderMap) -> Response {
-    let here = headers
+/// Builds a response that makes htmx leave its current page for the sign-in page.
+fn htmx_sign_in_redirect(headers: &HeaderMap) -> Response {
+    let current_uri = headers
         .get("hx-current-url")
         .and_then(|url| url.to_str().ok()?.parse::<Uri>().ok());
-    let here = here
+    let next = current_uri
         .and_then(|uri| uri.path_and_query().map(ToString::to_string))
         .unwrap_or_else(|| "/".to_owned());
-    let to = format!("/sign-in?next={}", show::escaped(page::local_path(&here)));
-    let to = HeaderValue::from_str(&to).unwrap_or(HeaderValue::from_static("/sign-in"));
-    [(HeaderName::from_static("hx-redirect"), to)].into_response()
+
+    let location = format!("/sign-in?next={}", show::escaped(page::local_path(&next)));
+    let location = HeaderValue::from_str(&location).unwrap_or(HeaderValue::from_static("/sign-in"));
+    [(HeaderName::from_static("hx-redirect"), location)].into_response()
 }
 
 pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -104,6 +112,7 @@ pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answ
         .sign_in(form.text("name"), password, visit.caller.from)
         .await
         .map_err(Problem::from)?;
+
     Ok(signed_in(
         &node,
         &visit,
@@ -112,56 +121,58 @@ pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answ
     ))
 }
 
-/// The sign-in page after a failed single sign-on.
-fn offer_again(node: &Node, visit: &Visit, error: SignInError, next: &str) -> Answer {
+/// Renders the sign-in page with the error of a failed single sign-on.
+fn render_sign_on_failure(node: &Node, visit: &Visit, error: SignInError, next: &str) -> Answer {
     let problem = Problem::from(error);
     let visit = Visit {
-        here: "/sign-in".to_owned(),
+        current_url: "/sign-in".to_owned(),
         ..visit.clone()
     };
     let failure = Some(show::sentence(&problem.detail));
+
     page::render_refused(
         &problem,
-        &SignIn {
+        &SignInPage {
             failure,
-            ..SignIn::new(node, &visit, next)
+            ..SignInPage::new(node, &visit, next)
         },
     )
 }
 
 #[derive(Template)]
 #[template(path = "link.html")]
-struct Link {
+struct LinkPage {
     page: Page,
     action: String,
 }
 
-/// `GET /sign-in/link/{code}`: signs in whoever opened it by hand. Anyone else gets a button first:
-/// scanners of mail and previews in chats follow links too, and another site must not choose who
-/// one is signed in as.
+/// `GET /sign-in/link/{code}`: signs in a person who opened the link directly. Other requests get a
+/// button first, because mail scanners and chat previews also follow links, and because another
+/// site must not be able to choose the visitor's account.
 pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    if is_opened_by_hand(&request) {
+    if is_opened_directly(&request) {
         return follow_link(&node, &visit, request.uri()).await;
     }
+
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-    page::render(&Link {
+    page::render(&LinkPage {
         page,
-        action: visit.here.clone(),
+        action: visit.current_url.clone(),
     })
 }
 
-/// Browsers say where a navigation comes from; a program that says nothing must at least be on this
-/// machine.
-fn is_opened_by_hand(request: &Request) -> bool {
+/// Whether a person opened the link directly. Browsers report the origin of a navigation in
+/// `Sec-Fetch-Site`. A client without that header must be on this machine.
+fn is_opened_directly(request: &Request) -> bool {
     let site = request
         .headers()
         .get("sec-fetch-site")
         .map(HeaderValue::as_bytes);
-    let by_hand = match site {
+    let is_direct = match site {
         Some(site) => site == b"none" || site == b"same-origin",
         None => ringfort_http::peer::is_local(request),
     };
-    by_hand && request.method() == Method::GET
+    is_direct && request.method() == Method::GET
 }
 
 pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -171,12 +182,13 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let code = CODE_PARAM.extract(uri)?;
     let next = query::bytes_of(uri, "next")?.unwrap_or_default();
+
     let session = node
         .access
         .use_link(&code, visit.caller.from)
         .await
         .map_err(|error| match error {
-            // The page of a code that is used up is one that is not there any more.
+            // A link with an unknown or used code responds like a page that does not exist.
             SignInError::WrongCode => {
                 Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string())
             }
@@ -187,6 +199,7 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
             | SignInError::TooMany { .. }
             | SignInError::Node(_) => error.into(),
         })?;
+
     Ok(signed_in(
         node,
         visit,
@@ -195,43 +208,39 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     ))
 }
 
-pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
-    let answer = if node.access.is_unclaimed() {
+pub async fn claim_form(State(node): State<Node>, visit: Visit) -> Answer {
+    let response = if node.access.is_unclaimed() {
         let page = Page::new(&node, &visit, Section::Outside, "Welcome");
-        page::render(&Claim { page })
+        page::render(&ClaimPage { page })
     } else {
         Ok(page::see_other("/sign-in"))
     };
-    std::future::ready(answer).await
+    std::future::ready(response).await
 }
 
 pub async fn claim(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let claimed = node
+    let session = node
         .access
         .claim(
             form.text("code"),
             form.text("name"),
-            repeated(&form)?,
+            confirmed_password(&form)?,
             visit.caller.from,
         )
-        .await;
-    Ok(signed_in(
-        &node,
-        &visit,
-        &claimed.map_err(Problem::from)?,
-        "/",
-    ))
+        .await
+        .map_err(Problem::from)?;
+    Ok(signed_in(&node, &visit, &session, "/"))
 }
 
-/// A new password, typed twice because nobody sees it.
-pub fn repeated(form: &Form) -> Result<Redacted<String>, Problem> {
+/// Returns the new password if both of its fields match. It is typed twice because it is masked.
+pub fn confirmed_password(form: &Form) -> Result<Redacted<String>, Problem> {
     if form.text("password") == form.text("again") {
         return Ok(Redacted::new(form.text("password").to_owned()));
     }
     Err(form::invalid("again", "password: the two are not the same"))
 }
 
-/// After a session has begun: its cookie, and the way to `next`.
+/// Builds the response that sets the cookie of a new session and redirects to `next`.
 pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> Response {
     let mut response = page::see_other(next);
     response.headers_mut().insert(
@@ -250,15 +259,17 @@ pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Re
     )?;
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
 
-    let mut response = page::render(&SignedOn { page, next: &url })?;
+    let mut response = page::render(&ForwardPage { page, next: &url })?;
     response.headers_mut().extend(
-        HeaderValue::try_from(format!("0; url={url}").into_bytes()).map(|to| (header::REFRESH, to)),
+        HeaderValue::try_from(format!("0; url={url}").into_bytes())
+            .map(|location| (header::REFRESH, location)),
     );
     std::future::ready(Ok(response)).await
 }
 
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {
     node.access.sign_out(&visit.caller).await?;
+
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,

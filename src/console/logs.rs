@@ -31,10 +31,11 @@ mod rows;
 use histogram::Histogram;
 use rows::{Group, Repeats};
 
-/// Lines that the machines together send for one page. A live page asks again at every beat.
+/// Limits the lines that all machines together send for one page, because a live page repeats its
+/// search at every beat.
 const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 
-/// Machines that a folded row names.
+/// The most machine names that a row of folded repeats shows.
 const MACHINES_SHOWN_MAX: usize = 3;
 
 /// The page truncates a line's target, message and details to this size each. The download has the
@@ -58,11 +59,11 @@ const FILTERS: [&str; 8] = [
 #[template(path = "logs.html")]
 struct LogsTemplate {
     page: Page,
-    view: View,
+    view: LogsView,
 }
 
 #[derive(Default)]
-struct View {
+struct LogsView {
     given: FilterForm,
     nodes: BTreeMap<NodeId, String>,
     groups: Vec<Group>,
@@ -155,13 +156,14 @@ impl FilterForm {
 }
 
 /// A line as the page shows it.
-pub(super) struct Row {
+pub(super) struct LogRow {
     pub(super) at: String,
     pub(super) level: Level,
     pub(super) node: u64,
     pub(super) name: String,
     pub(super) target: String,
     pub(super) message: String,
+    /// The line's spans and fields.
     pub(super) more: String,
 }
 
@@ -175,12 +177,13 @@ pub fn level_style(level: &Level) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) fn row(line: LineView) -> Row {
+pub(super) fn row(line: LineView) -> LogRow {
     let LineView {
         at,
         name,
         mut record,
     } = line;
+
     // All audit lines have the same message, so build a useful one from their fields.
     if record.target == AUDIT_TARGET
         && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
@@ -188,6 +191,7 @@ pub(super) fn row(line: LineView) -> Row {
         record.message = format!("{by}: {what}");
         record.fields.retain(|name, _| name == "from");
     }
+
     let shown = |text: &str| {
         let mut shown = text::one_line(text);
         text::cut(&mut shown, LOG_SHOWN_BYTES_MAX);
@@ -201,7 +205,8 @@ pub(super) fn row(line: LineView) -> Row {
     let more = [record.spans.join(" › "), fields.join(" ")]
         .into_iter()
         .filter(|part| !part.is_empty());
-    Row {
+
+    LogRow {
         at,
         level: record.level,
         node: record.node.0,
@@ -213,7 +218,7 @@ pub(super) fn row(line: LineView) -> Row {
 }
 
 /// Parses the filters, and searches the logs of all machines.
-async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
+async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
     let given = FilterForm::from_query(query)?;
     let repeats = given.repeats()?;
     let nodes = node
@@ -224,25 +229,28 @@ async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
         .map(|(id, member)| (*id, member.name.clone()))
         .collect();
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
-    let view = View {
+    let view = LogsView {
         given,
         nodes,
         is_newest,
-        ..View::default()
+        ..LogsView::default()
     };
 
-    let mut asked = logs::read(node, query)?;
-    let departed = members::departed_note(node, "logs").filter(|_| asked.node.is_none());
-    let machine_count = if asked.node.is_some() {
+    let mut log_query = logs::read(node, query)?;
+    let departed = match log_query.node {
+        Some(_) => None,
+        None => members::departed_note(node, "logs"),
+    };
+    let machine_count = if log_query.node.is_some() {
         1
     } else {
         view.nodes.len().max(1)
     };
-    asked.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
-    let mut page = search(node, &asked).await?;
+    log_query.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
+    let mut page = search(node, &log_query).await?;
 
     rows::remove_copies(&mut page.lines);
-    let histogram = covered_period(&asked, &page)
+    let histogram = covered_period(&log_query, &page)
         .map(|period| Histogram::new(&page.lines, period, &view.given));
     let (groups, cursor) = rows::group(page.lines, repeats, &view.nodes);
 
@@ -251,7 +259,7 @@ async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
     };
     let uncounted = page.next.map(link).unwrap_or_default();
     let earlier = cursor.map_or_else(|| uncounted.clone(), |cursor| link(cursor.to_string()));
-    Ok(View {
+    Ok(LogsView {
         groups,
         histogram,
         uncounted,
@@ -273,8 +281,8 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
     })
 }
 
-/// The period of which `page` has all matching lines. `None` if it has no lines.
-fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
+/// Returns the period for which `page` contains all matching lines, or `None` if it has no lines.
+fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
     // Start at the first line even if `since` is earlier: the search may have stopped there, or the
@@ -282,11 +290,12 @@ fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 
-    // Whole minutes, so that a live page without new lines is not replaced at every beat.
+    // Round down to whole minutes, so that a live page without new lines is not replaced at every
+    // beat.
     let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
     let limits = [
-        asked.search.until_ms,
-        asked.before.map(|key| key.stamp.ms()),
+        log_query.search.until_ms,
+        log_query.before.map(|key| key.stamp.ms()),
     ];
     let end_ms = limits.into_iter().flatten().fold(now_ms, u64::min);
     Some(first_ms..=end_ms.max(last_ms))
@@ -297,16 +306,13 @@ pub(super) async fn newest_rows(
     node: &Node,
     query: &Query,
     lines_max: usize,
-) -> Result<Vec<Row>, Problem> {
-    let mut lines = search(
-        node,
-        &LogQuery {
-            lines_max,
-            ..logs::read(node, query)?
-        },
-    )
-    .await?
-    .lines;
+) -> Result<Vec<LogRow>, Problem> {
+    let log_query = LogQuery {
+        lines_max,
+        ..logs::read(node, query)?
+    };
+    let mut lines = search(node, &log_query).await?.lines;
+
     rows::remove_copies(&mut lines);
     Ok(lines.into_iter().rev().map(row).collect())
 }
@@ -319,6 +325,7 @@ pub fn parameter_names() -> Vec<&'static str> {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &parameter_names())?;
     let view = load_view(&node, &query).await?;
+
     let mut page = Page::live(&node, &visit, Section::Diagnostics, "Logs");
     page.is_live &= view.is_newest;
     page::render(&LogsTemplate { page, view })
@@ -328,15 +335,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
-    Ok(download_response(
-        &search(&node, &logs::read(&node, &query)?).await?,
-    ))
+
+    let found = search(&node, &logs::read(&node, &query)?).await?;
+    Ok(download_response(&found))
 }
 
 pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
     if uri.path().ends_with(".ndjson") {
         return Ok(());
     }
+
     let detail = "lines come as a file whose name ends in .ndjson; nothing was changed";
     Err(Refused(Problem::new(
         StatusCode::NOT_FOUND,
@@ -352,13 +360,13 @@ pub(super) fn download_response(found: &LogPage) -> Response {
         lines.push(b'\n');
     }
 
-    // The name says that the file is cut, because a note among its lines would break their readers.
-    let cut = found
-        .next
-        .as_ref()
-        .map(|_| format!("-only-newest-{}", found.lines.len()))
-        .unwrap_or_default();
-    let disposition = format!("attachment; filename=\"ringfort-log{cut}.ndjson\"");
+    // The file name shows that lines were left out, because a note among the lines would break
+    // NDJSON parsers.
+    let name_suffix = match found.next {
+        Some(_) => format!("-only-newest-{}", found.lines.len()),
+        None => String::new(),
+    };
+    let disposition = format!("attachment; filename=\"ringfort-log{name_suffix}.ndjson\"");
     let headers = [
         (header::CONTENT_TYPE, "application/x-ndjson"),
         (header::CONTENT_DISPOSITION, &disposition),

@@ -1,5 +1,5 @@
-//! Charts of all machines together. Their clocks and looks differ by seconds: what they did is put
-//! into slots of time.
+//! Charts that combine the samples of all machines. Clocks and sampling times differ by seconds
+//! between machines, so the samples are first sorted into common time slots.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use ringfort_node::Node;
 use ringfort_runtime::telemetry::OPERATIONS;
 
 /// Names and colours of the operations, in the order of [`OPERATIONS`].
-const NAMES: [(&str, &str); OPERATIONS.len()] = [
+const OPERATION_STYLES: [(&str, &str); OPERATIONS.len()] = [
     ("Reads", "c1"),
     ("Writes", "c2"),
     ("Deletes", "c3"),
@@ -24,38 +24,41 @@ const NAMES: [(&str, &str); OPERATIONS.len()] = [
     ("App and other", "c6"),
 ];
 
-/// Reads and writes: what devices do, and whose latency people watch.
-const WATCHED: [usize; 2] = [0, 1];
-/// Machines with a line of their own.
+/// The indexes of reads and writes in [`OPERATIONS`]. Their lines are shown even without traffic.
+const ALWAYS_SHOWN: [usize; 2] = [0, 1];
+/// The most machines that get a line of their own in a chart.
 const MACHINES_MAX: usize = 6;
 
-/// Slots of time, from the oldest sample on: the lines of a young cluster are lines.
+/// The equal time slots of a chart. They begin at the oldest sample, so that the lines of a new
+/// cluster fill the chart's width.
 pub struct Slots {
     begin_ms: u64,
     width_ms: u64,
     count: usize,
 }
 
-/// Reads a figure of an operation.
-type Figure = fn(&OperationSample) -> Option<u32>;
+/// Reads one latency percentile from the sample of an operation.
+type PercentileOf = fn(&OperationSample) -> Option<u32>;
 
-/// What one machine did in each slot.
-type Filled = Vec<Option<Sample>>;
+/// One machine's combined sample for each slot, or `None` for a slot without data.
+type SlotSamples = Vec<Option<Sample>>;
 
 impl Slots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
         let full_ms = time::millis(range.span());
         let width_ms = width_ms(range);
+
         let first = activity
             .machines
             .values()
             .filter_map(|machine| machine.samples.first())
             .map(|first| first.at_ms)
             .min();
-        let have_ms = first
+        let covered_ms = first
             .map_or(0, |first| now_ms.saturating_sub(first))
             .clamp(SPAN_MS_MIN.max(width_ms * 2), full_ms);
-        let count = usize::try_from(have_ms.div_ceil(width_ms)).unwrap_or(1);
+        let count = usize::try_from(covered_ms.div_ceil(width_ms)).unwrap_or(1);
+
         Self {
             begin_ms: now_ms.saturating_sub(count as u64 * width_ms),
             width_ms,
@@ -71,41 +74,45 @@ impl Slots {
         self.begin_ms + self.span_ms()
     }
 
-    fn fill(&self, machine: &MachineActivity) -> Filled {
+    fn fill(&self, machine: &MachineActivity) -> SlotSamples {
         let mut slots: Vec<Vec<&Sample>> = vec![Vec::new(); self.count];
-        for sample in machine
-            .samples
-            .iter()
-            .filter(|sample| sample.at_ms > self.begin_ms)
-        {
-            let at = usize::try_from((sample.at_ms - self.begin_ms) / self.width_ms)
+        for sample in &machine.samples {
+            if sample.at_ms <= self.begin_ms {
+                continue;
+            }
+            let index = usize::try_from((sample.at_ms - self.begin_ms) / self.width_ms)
                 .unwrap_or(usize::MAX);
-            if let Some(slot) = slots.get_mut(at.min(self.count - 1)) {
+            if let Some(slot) = slots.get_mut(index.min(self.count - 1)) {
                 slot.push(sample);
             }
         }
-        let mut filled: Filled = slots.into_iter().map(Sample::together).collect();
-        // A look that came a moment late leaves one slot empty.
-        for at in 1..filled.len() {
-            if filled.get(at).is_some_and(Option::is_none)
-                && (at + 1 == filled.len() || filled.get(at + 1).is_some_and(Option::is_some))
-                && let Some(before) = filled.get(at - 1).copied()
-                && let Some(slot) = filled.get_mut(at)
+
+        let mut slot_samples: SlotSamples = slots.into_iter().map(Sample::together).collect();
+        // A sample that was taken a moment late leaves one slot empty. Fill a gap of a single slot
+        // with the slot before it.
+        for index in 1..slot_samples.len() {
+            if slot_samples.get(index).is_some_and(Option::is_none)
+                && (index + 1 == slot_samples.len()
+                    || slot_samples.get(index + 1).is_some_and(Option::is_some))
+                && let Some(before) = slot_samples.get(index - 1).copied()
+                && let Some(slot) = slot_samples.get_mut(index)
             {
                 *slot = before;
             }
         }
-        filled
+        slot_samples
     }
 
-    /// Requests, how long they took, and the same by machine with its disk.
+    /// Draws the charts of request rates, latency and free disk space. With several machines, it
+    /// adds a chart of the requests by machine.
     pub fn charts(&self, activity: &Activity, names: &Names) -> Vec<Chart> {
-        let filled: BTreeMap<NodeId, Filled> = activity
+        let slot_samples: BTreeMap<NodeId, SlotSamples> = activity
             .machines
             .iter()
             .map(|(node, machine)| (*node, self.fill(machine)))
             .collect();
         let marks = marks(activity);
+
         let plot = |id, title, unit, lines| {
             let instants = (1..=self.count as u64)
                 .map(|slot| self.begin_ms + slot * self.width_ms)
@@ -124,62 +131,77 @@ impl Slots {
                 marks,
             })
         };
+
         let mut charts = vec![
             plot(
                 "chart-rate",
                 "Requests per second",
                 Unit::PerSecond,
-                self.rates(&filled),
+                self.rates(&slot_samples),
             ),
             plot(
                 "chart-latency",
                 "Latency of reads and writes",
                 Unit::Microseconds,
-                self.latencies(&filled),
+                self.latencies(&slot_samples),
             ),
         ];
-        if filled.len() > 1 {
+
+        if slot_samples.len() > 1 {
             let requests = |sample: &Sample| {
-                Some(sample.per_second(sample.operations.iter().map(|o| u64::from(o.count)).sum()))
+                let counts = sample
+                    .operations
+                    .iter()
+                    .map(|operation| u64::from(operation.count));
+                Some(sample.per_second(counts.sum()))
             };
             charts.push(plot(
                 "chart-machines",
                 "Requests by machine",
                 Unit::PerSecond,
-                by_machine(&filled, names, requests),
+                by_machine(&slot_samples, names, requests),
             ));
         }
+
         let free = |sample: &Sample| sample.disk_free.map(|free| free as f64);
         charts.push(plot(
             "chart-disk",
             "Free disk space",
             Unit::Bytes,
-            by_machine(&filled, names, free),
+            by_machine(&slot_samples, names, free),
         ));
         charts
     }
 
-    /// All machines in one slot; none where nobody told anything of it.
-    fn all(filled: &BTreeMap<NodeId, Filled>, slot: usize) -> impl Iterator<Item = &Sample> {
-        filled
+    /// Returns the samples of all machines that have data for `slot`.
+    fn samples_in(
+        slot_samples: &BTreeMap<NodeId, SlotSamples>,
+        slot: usize,
+    ) -> impl Iterator<Item = &Sample> {
+        slot_samples
             .values()
             .filter_map(move |machine| machine.get(slot)?.as_ref())
     }
 
-    fn rates(&self, filled: &BTreeMap<NodeId, Filled>) -> Vec<Line> {
+    fn rates(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
         let rate = |index: usize, slot: usize| {
-            let rates = Self::all(filled, slot).map(|sample| {
-                sample.per_second(sample.operations.get(index).map_or(0, |o| o.count.into()))
+            let rates = Self::samples_in(slot_samples, slot).map(|sample| {
+                let operation = sample.operations.get(index);
+                sample.per_second(operation.map_or(0, |operation| operation.count.into()))
             });
             rates.reduce(|sum, rate| sum + rate)
         };
-        let lines = NAMES.iter().enumerate().map(|(index, (name, class))| Line {
-            name: (*name).to_owned(),
-            class,
-            values: (0..self.count).map(|slot| rate(index, slot)).collect(),
-        });
+        let lines = OPERATION_STYLES
+            .iter()
+            .enumerate()
+            .map(|(index, (name, class))| Line {
+                name: (*name).to_owned(),
+                class,
+                values: (0..self.count).map(|slot| rate(index, slot)).collect(),
+            });
+
         let is_shown = |(index, line): &(usize, Line)| {
-            WATCHED.contains(index) || line.values.iter().flatten().any(|rate| *rate > 0.0)
+            ALWAYS_SHOWN.contains(index) || line.values.iter().flatten().any(|rate| *rate > 0.0)
         };
         lines
             .enumerate()
@@ -188,21 +210,23 @@ impl Slots {
             .collect()
     }
 
-    fn latencies(&self, filled: &BTreeMap<NodeId, Filled>) -> Vec<Line> {
-        let lines: [(&str, &str, usize, Figure); 4] = [
-            ("Reads, median", "c1 thin", 0, |o| o.p50_us),
-            ("Reads, 99th percentile", "c1", 0, |o| o.p99_us),
-            ("Writes, median", "c2 thin", 1, |o| o.p50_us),
-            ("Writes, 99th percentile", "c2", 1, |o| o.p99_us),
+    fn latencies(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
+        let lines: [(&str, &str, usize, PercentileOf); 4] = [
+            ("Reads, median", "c1 thin", 0, |sample| sample.p50_us),
+            ("Reads, 99th percentile", "c1", 0, |sample| sample.p99_us),
+            ("Writes, median", "c2 thin", 1, |sample| sample.p50_us),
+            ("Writes, 99th percentile", "c2", 1, |sample| sample.p99_us),
         ];
-        let value = |index: usize, figure: Figure, slot: usize| {
-            let of_all =
-                Self::all(filled, slot).filter_map(|sample| sample.operations.get(index).copied());
-            of_all
+
+        let value = |index: usize, figure: PercentileOf, slot: usize| {
+            let samples = Self::samples_in(slot_samples, slot)
+                .filter_map(|sample| sample.operations.get(index).copied());
+            samples
                 .reduce(|one, other| one.and(&other))
                 .and_then(|all| figure(&all))
                 .map(f64::from)
         };
+
         let line = |(name, class, index, figure): (&str, &'static str, usize, _)| Line {
             name: name.to_owned(),
             class,
@@ -225,10 +249,10 @@ pub fn marks(activity: &Activity) -> Vec<Mark> {
         .collect()
 }
 
-/// The charts of one machine's last 15 minutes.
+/// Draws the charts of one machine's last 15 minutes.
 pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
-    let all = node.activities.recent(Range::Fine).await;
-    let machines = all
+    let recent = node.activities.recent(Range::Fine).await;
+    let machines = recent
         .machines
         .get(&machine)
         .map(|own| (machine, own.clone()))
@@ -236,7 +260,7 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
         .collect();
     let activity = Activity {
         machines,
-        changes: all.changes.clone(),
+        changes: recent.changes.clone(),
         ..Activity::default()
     };
 
@@ -247,24 +271,28 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
     }
 }
 
-/// A line for each of the first machines.
+/// Builds one line for each of the first [`MACHINES_MAX`] machines.
 fn by_machine(
-    filled: &BTreeMap<NodeId, Filled>,
+    slot_samples: &BTreeMap<NodeId, SlotSamples>,
     names: &Names,
     figure: impl Fn(&Sample) -> Option<f64>,
 ) -> Vec<Line> {
-    let lines = filled.iter().take(MACHINES_MAX).map(|(node, slots)| Line {
-        name: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-        class: show::colour(node.0),
-        values: slots
-            .iter()
-            .map(|slot| slot.as_ref().and_then(&figure))
-            .collect(),
-    });
+    let lines = slot_samples
+        .iter()
+        .take(MACHINES_MAX)
+        .map(|(node, slots)| Line {
+            name: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
+            class: show::colour(node.0),
+            values: slots
+                .iter()
+                .map(|slot| slot.as_ref().and_then(&figure))
+                .collect(),
+        });
     lines.collect()
 }
 
-/// How long a slot is: as long as a sample, or so long that all fit on a screen.
+/// Returns the length of a slot: that of one sample, or longer if the range would not fit on a
+/// screen otherwise.
 fn width_ms(range: Range) -> u64 {
     match range {
         Range::Fine => 5_000,
@@ -289,9 +317,9 @@ mod tests {
             p50_us: Some(count),
             p99_us: Some(count * 10),
         };
-        let sample = |at: u64| Sample {
-            at_ms: 1_000_000 + at * 5_000 + offset_ms,
-            mono_ms: at * 5_000,
+        let sample = |index: u64| Sample {
+            at_ms: 1_000_000 + index * 5_000 + offset_ms,
+            mono_ms: index * 5_000,
             span_ms: 5_000,
             operations: [operation; 6],
             records: 0,
@@ -299,13 +327,13 @@ mod tests {
             disk_free: Some(u64::from(count) << 30),
         };
         MachineActivity {
-            samples: (0..24).filter(|at| *at != 7).map(sample).collect(),
+            samples: (0..24).filter(|index| *index != 7).map(sample).collect(),
             minute: None,
         }
     }
 
     #[test]
-    fn machines_whose_looks_differ_by_seconds_are_one_steady_line() {
+    fn machines_whose_sample_times_differ_by_seconds_are_one_steady_line() {
         let machines = [(NodeId(1), machine(0, 10)), (NodeId(2), machine(2_600, 30))].into();
         let activity = Activity {
             machines,
@@ -323,7 +351,7 @@ mod tests {
                 "Free disk space"
             ]
         );
-        // 10 and 30 in five seconds.
+        // The machines serve 10 and 30 requests in five seconds, which is 8 per second.
         assert!(
             charts[0]
                 .rows

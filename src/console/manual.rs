@@ -1,5 +1,5 @@
-//! `/manual/`: serves the pages of `ringfort-manual` to anybody. The handlers take no state, so the
-//! rescue console has the same ones, and a page tells a stranger nothing about the cluster.
+//! `/manual/`: serves the pages of `ringfort-manual` without a sign-in. The handlers take no state,
+//! so they reveal nothing about the cluster, and the rescue console can use them too.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -11,11 +11,11 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_manual::{Content, Visit};
 
-/// What people type.
+/// The path as people often type it. It redirects to [`HOME`].
 pub const WITHOUT_SLASH: &str = "/manual";
-/// The index, and with `?q=` the search.
+/// The path of the index, and with `?q=` of the search.
 pub const HOME: &str = ringfort_manual::HOME;
-/// Any other page, or an example.
+/// The path of any other page or example.
 pub const PAGE: &str = "/manual/{*page}";
 
 pub async fn add_slash() -> Response {
@@ -24,25 +24,27 @@ pub async fn add_slash() -> Response {
 
 /// `GET /manual/?q=` and `GET /manual/{page}`.
 pub async fn show(request: Request) -> Answer {
-    let answer = answer(request.uri(), request.headers());
-    std::future::ready(answer).await
+    let response = render(request.uri(), request.headers());
+    std::future::ready(response).await
 }
 
-fn answer(uri: &Uri, headers: &HeaderMap) -> Answer {
+fn render(uri: &Uri, headers: &HeaderMap) -> Answer {
     let query = query::bytes_of(uri, "q")?.unwrap_or_default();
     let query = String::from_utf8_lossy(&query);
-    let here = uri.path_and_query().map_or(HOME, |here| here.as_str());
+    let url = uri.path_and_query().map_or(HOME, |target| target.as_str());
     let visit = Visit {
         path: uri.path(),
         query: &query,
-        here,
+        here: url,
         theme: Theme::of(headers).name(),
         asset: asset::url,
     };
+
     let content = ringfort_manual::content(visit).map_err(|error| {
         let detail = format!("this page of the manual could not be rendered: {error}");
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
     })?;
+
     Ok(match content {
         Content::Page(html) => Html(html).into_response(),
         Content::Example(source) => source.into_response(),

@@ -1,5 +1,5 @@
-//! `/members`: every machine of the cluster with its state, its two lights and how it does, page by
-//! page; and the line that brings in one more. Live where script runs.
+//! `/members`: a paged list of all machines with their state, connection and load, and the form
+//! that creates join commands. The page updates live if JavaScript is enabled.
 
 use std::time::Duration;
 
@@ -24,36 +24,38 @@ use ringfort_proto::control::members::MemberState;
 
 pub mod one;
 
-/// All of them.
+/// The path of the list of machines.
 pub const LIST: &str = "/members";
-/// Makes an invite.
+/// The action that creates join commands.
 pub const INVITE: &str = "/members/invite";
-/// Lines made at once: a rack is filled by a script, with `ringfort invite`.
-const INVITES_AT_ONCE: usize = 5;
-/// How long an invite may be good, in words of the form; the first is the choice unless another is
-/// made.
+/// The most invites that one form creates. For more machines, a script can call `ringfort invite`.
+const INVITES_MAX: usize = 5;
+/// The lifetimes that the invite form offers, each as a value and a label. The first is the
+/// default.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
 
-/// Free space below this part of a disk deserves a look: time to order another one.
+/// A disk with less free space than this is flagged, while there is still time to order another
+/// one.
 const DISK_LOW_PERCENT: u64 = 10;
 
-/// From this use of the processors on, requests begin to wait for them.
+/// The CPU usage from which requests begin to wait for a processor.
 pub const BUSY_PERCENT: u8 = 90;
 
-/// Which of them are shown.
+/// Selects the machines that the list shows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Choice {
-    /// Those whose name or zone contains this.
+pub struct MemberFilter {
+    /// The lowercase text that a machine's name or zone must contain.
     find: String,
-    /// Only those that need a look.
-    trouble: bool,
+    /// Whether to list only machines that need attention.
+    only_troubled: bool,
+    /// The page begins after the machine with this id.
     after: u64,
 }
 
-impl Choice {
-    /// What a query asks for.
+impl MemberFilter {
+    /// Parses the filter from a URL's query.
     pub fn of(query: &Query) -> Result<Self, Refused> {
-        let trouble = match query.text("show")? {
+        let only_troubled = match query.text("show")? {
             None | Some("all") => false,
             Some("trouble") => true,
             Some(_) => {
@@ -63,6 +65,7 @@ impl Choice {
                 )));
             }
         };
+
         let find = query
             .text("find")?
             .unwrap_or_default()
@@ -70,156 +73,152 @@ impl Choice {
             .to_lowercase();
         Ok(Self {
             find,
-            trouble,
+            only_troubled,
             after: query.number("after")?.unwrap_or(0),
         })
     }
 
-    /// As parameters of an address, from another row on.
+    /// Formats the filter as a query string for the page that begins after the id `after`.
     fn query(&self, after: u64) -> String {
-        let show = if self.trouble { "trouble" } else { "all" };
+        let show = if self.only_troubled { "trouble" } else { "all" };
         format!(
             "show={show}&find={}&after={after}",
             show::escaped(&self.find)
         )
     }
 
-    /// What is looked for.
     pub fn find(&self) -> &str {
         &self.find
     }
 
-    /// Whether only those are shown that need a look.
-    pub fn trouble(&self) -> bool {
-        self.trouble
+    pub fn only_troubled(&self) -> bool {
+        self.only_troubled
     }
 
-    /// Whether it is one of them, on this page or on another one.
-    fn takes(&self, row: &Row) -> bool {
+    /// Whether a machine passes the filter, regardless of the page that it is on.
+    fn matches(&self, row: &MemberRow) -> bool {
         let found = row.name.to_lowercase().contains(&self.find)
             || row.zone.to_lowercase().contains(&self.find);
-        found && (!self.trouble || row.needs_a_look)
+        found && (!self.only_troubled || row.needs_attention)
     }
 }
 
 #[derive(Template)]
 #[template(path = "members/list.html")]
-struct Members {
+struct MembersPage {
     page: Page,
-    view: View,
-    choice: Choice,
+    view: MembersView,
+    filter: MemberFilter,
     may_invite: bool,
-    invite: Option<Lines>,
-    /// How many lines are offered first: one machine needs two more.
+    invite: Option<JoinCommands>,
+    /// The preselected number of invites. It is two for a single machine, which makes a cluster of
+    /// three.
     count: usize,
     done: &'static str,
 }
 
-/// The lines that bring in machines, one each; they are shown once.
-pub struct Lines {
+/// The join commands of new invites, one for each machine. They are shown only once.
+pub struct JoinCommands {
     commands: Vec<String>,
-    /// Until when they are good.
+    /// The time at which the invites expire.
     expires: String,
-    /// What the new machines have to reach.
+    /// The addresses that the new machines must be able to reach.
     seeds: Vec<String>,
-    /// Who reaches the new machines, as a sentence.
+    /// A sentence that describes which devices can reach the new machines.
     devices: String,
 }
 
-impl Lines {
-    /// To paste.
+impl JoinCommands {
     pub fn commands(&self) -> &[String] {
         &self.commands
     }
 
-    /// Until when they are good.
     pub fn expires(&self) -> &str {
         &self.expires
     }
 
-    /// What the new machines have to reach.
     pub fn seeds(&self) -> &[String] {
         &self.seeds
     }
 
-    /// Who reaches the new machines, as a sentence.
     pub fn devices(&self) -> &str {
         &self.devices
     }
 }
 
-struct View {
+struct MembersView {
     sentence: String,
     kind: &'static str,
-    /// What else there is to know of the machines together.
+    /// Further notes about the cluster as a whole.
     notes: Vec<String>,
-    rows: Vec<Row>,
+    rows: Vec<MemberRow>,
     all: usize,
-    /// Where there are more than one page shows.
-    pages: Option<Pages>,
+    /// `None` if all rows fit on one page.
+    pages: Option<PageLinks>,
 }
 
-/// The pages around the one that is shown.
-struct Pages {
-    /// Which rows this one shows, in words.
+/// The links to the other pages of the list.
+struct PageLinks {
+    /// The range of rows on this page, as in `1 to 50 of 120`.
     shown: String,
     first: Option<String>,
     previous: Option<String>,
     next: Option<String>,
 }
 
-/// A word with what it means: never the colour alone.
+/// A status indicator. It has an icon and a word, so that it never depends on colour alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Light {
-    /// `ok`, `warn`, `bad`, or nothing.
+    /// The CSS class: `ok`, `warn`, `bad`, or empty for a neutral status.
     pub kind: &'static str,
     pub icon: &'static str,
     pub word: &'static str,
 }
 
 impl Light {
-    /// Whether this [`state`] began when the machine started. A drain or a leave begins later.
+    /// Whether the indicator shows `up`. Only this state dates from the machine's start; a drain or
+    /// a leave begins later.
     pub fn is_up(self) -> bool {
         self.word == "up"
     }
 
-    /// Whether this [`state`] is one of a machine that does not answer.
+    /// Whether the indicator shows a machine that does not respond.
     pub fn is_absent(self) -> bool {
         matches!(self.word, "down" | "stopped" | "not answering")
     }
 }
 
-/// One machine.
-pub struct Row {
+/// One machine in the list.
+pub struct MemberRow {
     id: u64,
     name: String,
-    /// The one that is asked.
-    me: bool,
+    /// Whether this is the machine that serves the page.
+    is_local: bool,
     zone: String,
-    /// Where devices reach it.
+    /// The URL at which devices reach the machine.
     url: Option<String>,
-    /// Where other machines try first.
+    /// The address that other machines try first.
     address: Option<String>,
     state: Light,
     link: Light,
     serving: Light,
-    needs_a_look: bool,
-    /// It serves only devices on its own machine.
-    local: bool,
-    /// Devices reach it from other machines.
-    open: bool,
-    /// What it waits for, where it owns nothing yet.
+    needs_attention: bool,
+    /// Whether the machine is serving, but listens on loopback addresses only.
+    is_loopback_only: bool,
+    /// Whether devices on other hosts can reach the machine.
+    is_reachable: bool,
+    /// A sentence on what the machine waits for, if it owns no partitions yet.
     waits: Option<String>,
-    /// It is not there: what it said of itself is old.
-    away: bool,
+    /// Whether the machine is down or stopped, so that its last report is outdated.
+    is_down: bool,
     since: String,
-    why: String,
+    explanation: String,
     drain: Option<DrainView>,
     release: String,
     figures: Option<FiguresView>,
 }
 
-/// Whether it lives.
+/// Returns the indicator for a machine's membership state.
 pub fn state(member: &MemberView) -> Light {
     let (kind, icon, word) = match (member.state.as_str(), member.part) {
         ("up", MemberState::Leaving) => ("warn", "clock", "leaving"),
@@ -234,7 +233,7 @@ pub fn state(member: &MemberView) -> Light {
     Light { kind, icon, word }
 }
 
-/// How it was seen before, in the same words.
+/// Returns the label of an earlier state, in the same terms as [`state`].
 pub fn past_state(state: &str) -> &str {
     match state {
         "suspect" => "not answering",
@@ -242,7 +241,7 @@ pub fn past_state(state: &str) -> &str {
     }
 }
 
-/// First light: whether it is reached.
+/// Returns the indicator for this node's connection to a machine.
 pub fn link(member: &MemberView) -> Light {
     let (kind, icon, word) = match member.link.as_str() {
         "good" => ("ok", "ok", "connected"),
@@ -252,12 +251,11 @@ pub fn link(member: &MemberView) -> Light {
     Light { kind, icon, word }
 }
 
-/// Second light: whether it takes devices.
+/// Returns the indicator for whether a machine serves devices.
 pub fn serving(member: &MemberView) -> Light {
-    // What it said last is not true of one that is down.
-    let is_there = matches!(member.state.as_str(), "up" | "suspect");
     let (kind, icon, word) = match member.serving.as_str() {
-        _ if !is_there => ("bad", "bad", "not serving"),
+        // The last report of a machine that is down no longer applies.
+        _ if !is_running(member) => ("bad", "bad", "not serving"),
         "yes" if member.loopback_only => ("", "lock", "local access only"),
         "yes" => ("ok", "ok", "serving"),
         "draining" => ("warn", "pause", "draining"),
@@ -267,8 +265,8 @@ pub fn serving(member: &MemberView) -> Light {
     Light { kind, icon, word }
 }
 
-/// Why a machine is as it is, in one sentence.
-pub fn why(member: &MemberView) -> String {
+/// Explains a machine's state in one sentence.
+pub fn explanation(member: &MemberView) -> String {
     if member.part == MemberState::Leaving && member.state == "up" {
         return "It leaves once the other machines have its data.".to_owned();
     }
@@ -278,21 +276,27 @@ pub fn why(member: &MemberView) -> String {
     )
 }
 
-/// Why devices are asked to go elsewhere, where that is so now.
+/// Returns the machine's drain, if it has one and is running.
 pub fn drain(member: &MemberView) -> Option<DrainView> {
-    member
-        .drain
-        .clone()
-        .filter(|_| matches!(member.state.as_str(), "up" | "suspect"))
+    if is_running(member) {
+        member.drain.clone()
+    } else {
+        None
+    }
 }
 
-/// Whether a disk is nearly full.
+/// Whether a machine counts as running. A suspect one does, because it may still respond.
+pub fn is_running(member: &MemberView) -> bool {
+    matches!(member.state.as_str(), "up" | "suspect")
+}
+
+/// Whether a disk has less than `DISK_LOW_PERCENT` of its space free.
 pub fn is_low(figures: &FiguresView) -> bool {
     figures.disk_total > 0
         && figures.disk_free.saturating_mul(100) / figures.disk_total < DISK_LOW_PERCENT
 }
 
-/// Per cent of a disk that are used.
+/// Returns the used part of a disk in percent.
 pub fn used_percent(figures: &FiguresView) -> u64 {
     let used = figures.disk_total.saturating_sub(figures.disk_free);
     used.saturating_mul(100)
@@ -300,23 +304,28 @@ pub fn used_percent(figures: &FiguresView) -> u64 {
         .unwrap_or(0)
 }
 
-fn row(me: NodeId, member: MemberView) -> Row {
+fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     let state = state(&member);
     let link = link(&member);
     let serving = serving(&member);
-    let why = why(&member);
+    let explanation = explanation(&member);
     let drain = drain(&member);
-    let away = !matches!(member.state.as_str(), "up" | "suspect");
-    let figures = member.figures.filter(|_| !away);
-    let low = figures.as_ref().is_some_and(is_low);
-    let good = |light: Light| matches!(light.kind, "ok" | "");
-    Row {
+
+    let is_down = !is_running(&member);
+    let figures = if is_down { None } else { member.figures };
+    let is_disk_low = figures.as_ref().is_some_and(is_low);
+    let is_healthy = |light: Light| matches!(light.kind, "ok" | "");
+
+    MemberRow {
         id: member.id.0,
-        me: member.id == me,
+        is_local: member.id == local_id,
         zone: member.zone,
-        needs_a_look: low || !good(state) || !good(link) || !good(serving),
-        local: member.serving == "yes" && member.loopback_only,
-        open: member.url.is_some() && !member.loopback_only,
+        needs_attention: is_disk_low
+            || !is_healthy(state)
+            || !is_healthy(link)
+            || !is_healthy(serving),
+        is_loopback_only: member.serving == "yes" && member.loopback_only,
+        is_reachable: member.url.is_some() && !member.loopback_only,
         waits: member
             .waits
             .then(|| format!("{} {}.", member.name, member.reason)),
@@ -326,42 +335,65 @@ fn row(me: NodeId, member: MemberView) -> Row {
         state,
         link,
         serving,
-        away,
+        is_down,
         since: member.since,
-        why,
+        explanation,
         drain,
         release: member.release,
         figures,
     }
 }
 
-fn view(node: &Node, choice: &Choice) -> View {
-    let me = node.cluster.who.node;
-    view_of(
-        node.membership
-            .list()
-            .into_iter()
-            .map(|member| row(me, member))
-            .collect(),
-        choice,
-    )
+fn view(node: &Node, filter: &MemberFilter) -> MembersView {
+    let local_id = node.cluster.who.node;
+    let members = node.membership.list();
+    let rows = members
+        .into_iter()
+        .map(|member| row(local_id, member))
+        .collect();
+    view_of_rows(rows, filter)
 }
 
-/// The page of all these machines, which are in order, that was chosen.
-fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
-    // Several on one machine are all like that, and so may be those behind proxies: one that
-    // differs was forgotten.
-    if all.iter().any(|row| row.open) {
-        for row in all.iter_mut().filter(|row| row.local) {
-            (row.needs_a_look, row.serving.kind) = (true, "warn");
+/// Builds the page that `filter` selects. `all` must be sorted by id.
+fn view_of_rows(mut all: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
+    // Warn of a loopback-only machine only if another one is reachable. If all are loopback-only,
+    // they share a host or stand behind proxies.
+    if all.iter().any(|row| row.is_reachable) {
+        for row in all.iter_mut().filter(|row| row.is_loopback_only) {
+            row.needs_attention = true;
+            row.serving.kind = "warn";
         }
     }
+
     let notes = notes(&all);
-    let troubled = all.iter().filter(|row| row.needs_a_look).count();
-    let is_full = |row: &&Row| row.needs_a_look && row.figures.as_ref().is_some_and(is_low);
+    let machines = all.len();
+    let (kind, sentence) = summarize(&all);
+
+    let mut rows: Vec<MemberRow> = all.into_iter().filter(|row| filter.matches(row)).collect();
+    let begin = rows.partition_point(|row| row.id <= filter.after);
+    let pages = pages(&rows, begin, filter);
+    rows.truncate(begin + MEMBERS_ROWS_MAX);
+    rows.drain(..begin);
+
+    MembersView {
+        sentence,
+        kind,
+        notes,
+        rows,
+        all: machines,
+        pages,
+    }
+}
+
+/// Returns the CSS class and the sentence that sum up the state of all machines.
+fn summarize(all: &[MemberRow]) -> (&'static str, String) {
+    let troubled = all.iter().filter(|row| row.needs_attention).count();
+    let is_full =
+        |row: &&MemberRow| row.needs_attention && row.figures.as_ref().is_some_and(is_low);
     let machines = all.len();
     let full = all.iter().filter(is_full).count();
-    let (kind, sentence) = match (machines, troubled) {
+
+    match (machines, troubled) {
         (_, 1) if full == 1 => {
             let name = all.iter().find(is_full).map_or("", |row| row.name.as_str());
             ("warn", format!("The disk of {name} is nearly full."))
@@ -371,14 +403,13 @@ fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
             format!("The disks of {troubled} machines are nearly full."),
         ),
         (1, 0) => ("ok", "This is the only machine, and it is up.".to_owned()),
-
         (_, 0) => ("ok", format!("All {machines} machines are up.")),
         (_, 1) => {
-            let row = all.iter().find(|row| row.needs_a_look);
-            let (name, is_away) = row.map_or(("", false), |row| (row.name.as_str(), row.away));
+            let row = all.iter().find(|row| row.needs_attention);
+            let (name, is_down) = row.map_or(("", false), |row| (row.name.as_str(), row.is_down));
             (
                 "warn",
-                if is_away {
+                if is_down {
                     format!("{name} is down.")
                 } else {
                     format!("{name} needs attention.")
@@ -389,75 +420,68 @@ fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
             "warn",
             format!("{troubled} of {machines} machines need attention."),
         ),
-    };
-    let mut rows: Vec<Row> = all.into_iter().filter(|row| choice.takes(row)).collect();
-    let begin = rows.partition_point(|row| row.id <= choice.after);
-    let pages = pages(&rows, begin, choice);
-    rows.truncate(begin + MEMBERS_ROWS_MAX);
-    rows.drain(..begin);
-    View {
-        sentence,
-        kind,
-        notes,
-        rows,
-        all: machines,
-        pages,
     }
 }
 
-/// Who waits for what, and whom devices do not reach.
-fn notes(all: &[Row]) -> Vec<String> {
-    let local: Vec<&str> = all
+/// Builds the notes on machines that wait for partitions, and on those that devices cannot reach.
+fn notes(all: &[MemberRow]) -> Vec<String> {
+    let mut notes: Vec<String> = all.iter().filter_map(|row| row.waits.clone()).collect();
+
+    let loopback_names: Vec<&str> = all
         .iter()
-        .filter(|row| row.local)
+        .filter(|row| row.is_loopback_only)
         .map(|row| row.name.as_str())
         .collect();
-    let whom = match *local.as_slice() {
+    let subject = match *loopback_names.as_slice() {
         [] => None,
         [one] => Some(format!("{one}, which listens")),
-        _ if local.len() == all.len() => Some("these machines, which listen".to_owned()),
+        _ if loopback_names.len() == all.len() => Some("these machines, which listen".to_owned()),
         [one, another] => Some(format!("{one} and {another}, which listen")),
-        _ => Some(format!("{} of these machines, which listen", local.len())),
+        _ => Some(format!(
+            "{} of these machines, which listen",
+            loopback_names.len()
+        )),
     };
-    // While a machine is away, advice on `--listen` would read like the cause.
-    let unreached = whom.filter(|_| !all.iter().any(|row| row.away)).map(|whom| {
-        format!(
-            "Devices on other machines cannot reach {whom} for local connections only. Start with \
+
+    // While a machine is down, advice on `--listen` would be mistaken for the cause.
+    if let Some(subject) = subject
+        && !all.iter().any(|row| row.is_down)
+    {
+        notes.push(format!(
+            "Devices on other machines cannot reach {subject} for local connections only. Start with \
              `--listen {EVERYWHERE}` to change that."
-        )
-    });
-    all.iter()
-        .filter_map(|row| row.waits.clone())
-        .chain(unreached)
-        .collect()
+        ));
+    }
+    notes
 }
 
-fn pages(rows: &[Row], begin: usize, choice: &Choice) -> Option<Pages> {
+fn pages(rows: &[MemberRow], begin: usize, filter: &MemberFilter) -> Option<PageLinks> {
     let end = (begin + MEMBERS_ROWS_MAX).min(rows.len());
     if begin == 0 && end == rows.len() {
         return None;
     }
-    // A page begins behind the last row of the one before.
-    let from = |at: usize| {
-        let before = at.checked_sub(1).and_then(|before| rows.get(before));
-        format!("{LIST}?{}", choice.query(before.map_or(0, |row| row.id)))
+
+    // A page's URL names the last row of the page before it.
+    let url_from = |index: usize| {
+        let before = index.checked_sub(1).and_then(|before| rows.get(before));
+        format!("{LIST}?{}", filter.query(before.map_or(0, |row| row.id)))
     };
-    Some(Pages {
+    Some(PageLinks {
         shown: format!("{} to {end} of {}", (begin + 1).min(end), rows.len()),
-        first: (begin > 0).then(|| from(0)),
-        previous: (begin > 0).then(|| from(begin.saturating_sub(MEMBERS_ROWS_MAX))),
-        next: (end < rows.len()).then(|| from(end)),
+        first: (begin > 0).then(|| url_from(0)),
+        previous: (begin > 0).then(|| url_from(begin.saturating_sub(MEMBERS_ROWS_MAX))),
+        next: (end < rows.len()).then(|| url_from(end)),
     })
 }
 
-fn blank(node: &Node, visit: &Visit, choice: Choice) -> Members {
+fn new_page(node: &Node, visit: &Visit, filter: MemberFilter) -> MembersPage {
     let page = Page::live(node, visit, Section::Machines, "Machines");
-    let view = view(node, &choice);
-    Members {
+    let view = view(node, &filter);
+    MembersPage {
         page,
         count: if view.all == 1 { 2 } else { 1 },
         view,
-        choice,
+        filter,
         may_invite: visit.caller.may(Need::Admin),
         invite: None,
         done: "",
@@ -466,32 +490,33 @@ fn blank(node: &Node, visit: &Visit, choice: Choice) -> Members {
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["show", "find", "after", "done"])?;
-    let words = [("removed", "The machine is removed.")];
-    let done = page::done_of(&query, &words)?;
-    let choice = Choice::of(&query)?;
-    std::future::ready(page::render(&Members {
+    let messages = [("removed", "The machine is removed.")];
+    let done = page::done_of(&query, &messages)?;
+    let filter = MemberFilter::of(&query)?;
+
+    std::future::ready(page::render(&MembersPage {
         done,
-        ..blank(&node, &visit, choice)
+        ..new_page(&node, &visit, filter)
     }))
     .await
 }
 
-/// `POST /members/invite`: the page shows the line once.
+/// `POST /members/invite`: creates invites, and shows their join commands once.
 pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let count = form
         .number("count")?
-        .filter(|count| (1..=INVITES_AT_ONCE).contains(count));
+        .filter(|count| (1..=INVITES_MAX).contains(count));
     let count = count
-        .ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_AT_ONCE}")))?;
+        .ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_MAX}")))?;
 
-    let lines = try_invite(&node, &visit, &form, count, None).await?;
-    page::render(&Members {
-        invite: Some(lines),
-        ..blank(&node, &visit, Choice::default())
+    let join_commands = create_invites(&node, &visit, &form, count, None).await?;
+    page::render(&MembersPage {
+        invite: Some(join_commands),
+        ..new_page(&node, &visit, MemberFilter::default())
     })
 }
 
-/// Says that the history of machines which have left is missing. `None` if none has left.
+/// Returns a note that the history of departed machines is missing, or `None` if none has left.
 pub fn departed_note(node: &Node, history: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 
@@ -505,34 +530,35 @@ pub fn departed_note(node: &Node, history: &str) -> Option<String> {
         .take(NAMES_MAX)
         .map(|member| member.name.as_str())
         .collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "Machines that have left the cluster, such as {}, took their {history} along.",
-            names.join(", ")
-        )
-    })
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "Machines that have left the cluster, such as {}, took their {history} along.",
+        names.join(", ")
+    ))
 }
 
-/// Invites, in the place of a machine where one is named.
-async fn try_invite(
+/// Creates `count` invites. If `replaces` names a machine, the new machine takes its place.
+async fn create_invites(
     node: &Node,
     visit: &Visit,
     form: &Form,
     count: usize,
     replaces: Option<&str>,
-) -> Result<Lines, Problem> {
+) -> Result<JoinCommands, Problem> {
     let gone_for_good = form.text("gone") == "yes";
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
-    let expires = String::new();
-    let devices = String::new();
-    let mut lines = Lines {
+
+    let mut join_commands = JoinCommands {
         commands: Vec::new(),
-        expires,
+        expires: String::new(),
         seeds: Vec::new(),
-        devices,
+        devices: String::new(),
     };
-    for _each in 0..count {
-        let made = node
+    for _ in 0..count {
+        let invitation = node
             .joins
             .invite(&visit.caller, ttl, replaces, gone_for_good)
             .await?;
@@ -542,11 +568,13 @@ async fn try_invite(
             seeds,
             devices,
             ..
-        } = made;
-        lines.commands.push(command);
-        (lines.expires, lines.seeds, lines.devices) = (expires_at, seeds, show::sentence(&devices));
+        } = invitation;
+        join_commands.commands.push(command);
+        join_commands.expires = expires_at;
+        join_commands.seeds = seeds;
+        join_commands.devices = show::sentence(&devices);
     }
-    Ok(lines)
+    Ok(join_commands)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub enum Section {
     Data,
     Diagnostics,
     Settings,
+    /// The page belongs to no section of the menu, like the sign-in page.
     Outside,
 }
 
@@ -33,9 +34,9 @@ pub struct Tabs {
     pub shown: Vec<Entry>,
     /// The tabs of unused features.
     pub folded: Vec<Entry>,
-    /// The name of the tab that the page is, or lies below.
+    /// The name of the highlighted tab: the page's own, or that of its parent.
     pub current: &'static str,
-    /// The pages below that tab.
+    /// The pages that the highlighted tab links to.
     pub below: Vec<Entry>,
 }
 
@@ -90,8 +91,8 @@ const TABS: [Entry; 24] = [
     entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
 ];
 
-/// Pages that are needed less often, each with the tab that links to it. The other pages of the
-/// settings have cards.
+/// Less frequently used pages, each with the name of the tab that links to it. The remaining
+/// settings pages are linked from the cards of `/settings`.
 const BELOW: [(&str, Entry); 6] = [
     (
         "Machines",
@@ -144,19 +145,19 @@ const BELOW: [(&str, Entry); 6] = [
     ),
 ];
 
-/// Each section leads to the first of its pages that the visitor may open.
+/// Returns the main menu. Each section links to the first of its pages that the visitor may open.
 pub fn menu(caller: &Caller) -> Vec<Entry> {
-    let open = |entry: &Entry| {
+    let first_allowed = |entry: &Entry| {
         let first = [entry]
             .into_iter()
             .chain(&TABS)
-            .find(|it| it.section == entry.section && caller.may(it.need))?;
+            .find(|page| page.section == entry.section && caller.may(page.need))?;
         Some(Entry {
             name: entry.name,
             ..*first
         })
     };
-    MENU.iter().filter_map(open).collect()
+    MENU.iter().filter_map(first_allowed).collect()
 }
 
 /// The paths of the tabs whose feature the cluster does not use.
@@ -164,6 +165,7 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
     let state = node.control.state();
     let documents = &state.sections.documents.all;
     let sinks = &state.sections.sinks.by_name;
+
     let features = [
         ("/site", state.site_link().is_some()),
         ("/presence", !node.presence.bucket_names().is_empty()),
@@ -191,6 +193,7 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
         ("/sources", !state.sections.sources.is_empty()),
         ("/sinks", sinks.keys().any(|name| name != SITE)),
     ];
+
     features
         .into_iter()
         .filter(|(_, is_used)| !is_used)
@@ -199,27 +202,28 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
 }
 
 impl Tabs {
+    /// Returns the tabs for the page with this title, or `None` if the page belongs to no tab.
     pub fn of(section: Section, title: &str, caller: &Caller, unused: &[&str]) -> Option<Self> {
-        let is_open = |entry: &Entry| entry.section == section && caller.may(entry.need);
-        let own = TABS
+        let is_allowed = |entry: &Entry| entry.section == section && caller.may(entry.need);
+        let own_tab = TABS
             .iter()
-            .find(|tab| is_open(tab) && tab.name == title)
+            .find(|tab| is_allowed(tab) && tab.name == title)
             .map(|tab| tab.name);
         let parent = BELOW
             .iter()
-            .find(|(_, page)| is_open(page) && page.name == title)
+            .find(|(_, page)| is_allowed(page) && page.name == title)
             .map(|(tab, _)| *tab);
-        let current = own
+        let current = own_tab
             .or(parent)
             .or((section == Section::Settings).then_some("Settings"))?;
 
         let (folded, shown) = TABS
             .into_iter()
-            .filter(is_open)
+            .filter(is_allowed)
             .partition(|tab| tab.name != current && unused.contains(&tab.path));
         let below = BELOW
             .iter()
-            .filter(|(tab, page)| *tab == current && is_open(page))
+            .filter(|(tab, page)| *tab == current && is_allowed(page))
             .map(|(_, page)| *page);
         Some(Self {
             shown,

@@ -1,5 +1,5 @@
-//! `/outcomes`: the lasting changes and every series. With `kind` and `object`, the charts and
-//! series of one resource.
+//! `/outcomes`: lists the lasting changes and all series. With the parameters `kind` and `object`,
+//! it shows the charts and series of one resource.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{Measure, Series};
 
-/// Keeps the page light. Failures come first, so they are on the first page.
+/// Limits the size of the page. Failures are sorted first, so they are on the first page.
 const ROWS_PER_PAGE: usize = 50;
 
 #[derive(Template)]
@@ -25,7 +25,7 @@ struct OutcomesPage {
     page: Page,
     /// The chosen resource, such as "server erp". Empty for all.
     subject: String,
-    /// The page's URL, ready for another parameter.
+    /// The page's URL, ending in `?` or `&` so that another parameter can be appended.
     url: String,
     range: Range,
     view: OutcomesView,
@@ -44,8 +44,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
     let snapshot = node.trends.collect().await?;
     let curves = Curves::new(Some(Arc::clone(&snapshot)), range);
-    let is_chosen =
-        |it: &Series| chosen.is_none_or(|(kind, object)| it.kind == kind && it.object == object);
+    let is_chosen = |series: &Series| {
+        chosen.is_none_or(|(kind, object)| series.kind == kind && series.object == object)
+    };
     let charts = match chosen {
         None => curves.charts("Requests", &[("All", &Series::is_request as Select<'_>)]),
         Some(("queue", name)) => curves.queue_charts(name),
@@ -59,29 +60,29 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     ringfort_base::sort::by_key(&mut view.series, |row| {
         (row.last_hour == 0.0, !row.series.is_failure())
     });
+
     let rows = view
         .series
         .iter()
         .skip(skip)
         .take(ROWS_PER_PAGE)
         .map(|row| {
-            let select = |it: &Series| *it == row.series;
-            (
-                row.clone(),
-                if row.series.measure == Measure::Count {
-                    curves.spark(&select)
-                } else {
-                    curves.level_spark(&select)
-                },
-            )
+            let select = |series: &Series| *series == row.series;
+            let spark = if row.series.measure == Measure::Count {
+                curves.spark(&select)
+            } else {
+                curves.level_spark(&select)
+            };
+            (row.clone(), spark)
         });
 
-    let url = chosen.map_or_else(
-        || "/outcomes?".to_owned(),
-        |(kind, object)| curves::url(kind, object) + "&",
-    );
+    let url = match chosen {
+        Some((kind, object)) => curves::url(kind, object) + "&",
+        None => "/outcomes?".to_owned(),
+    };
     let page_url = |skip| format!("{url}range={}&skip={skip}", range.name());
     let next = skip.saturating_add(ROWS_PER_PAGE);
+
     page::render(&OutcomesPage {
         page: Page::new(&node, &visit, Section::Diagnostics, "Outcomes"),
         subject: chosen

@@ -36,28 +36,30 @@ use ringfort_proto::resource::ResourceKind;
 
 mod workload;
 
-/// Machines with a tile; those that need a look come first.
+/// The most machines that get a tile. Those that need attention come first.
 const TILES_MAX: usize = 12;
-/// More causes would push the machines out of the first screen. A link leads to all.
+/// The number of causes under the verdict. More would push the machines off the first screen, and a
+/// link leads to the rest.
 const CAUSES_SHOWN: usize = 1;
-/// Short, so that a frozen machine does not hold up the page that reports it.
+/// This timeout is short, so that a frozen machine does not delay the page that reports it.
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Template)]
 #[template(path = "overview.html")]
-struct Overview {
+struct OverviewPage {
     page: Page,
     range: Range,
     steps: Option<FirstSteps>,
-    view: View,
+    view: OverviewView,
 }
 
-struct View {
-    /// What the vendor has asked or offered.
+struct OverviewView {
+    /// The vendor's open requests and offers.
     pending: Pending,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
-    /// Requests are refused for lack of machines. The alarms then say more than any failing call.
+    /// Whether requests are refused because too few machines are up. The alarms then explain more
+    /// than the causes of the verdict.
     lacks_quorum: bool,
     has_alarmed_objects: bool,
     workload: Workload,
@@ -66,29 +68,28 @@ struct View {
     availability: AvailabilityView,
     /// An update that has begun and is not finished.
     update: Option<RolloutView>,
-    /// Devices on other machines do not reach this one.
+    /// Whether this machine listens on loopback addresses only.
     loopback_only: bool,
-    /// Where no machine may fail: what to do about that, and where.
-    weak: Option<(String, String)>,
-    /// Whether there is one machine only.
-    is_one: bool,
-    tiles: Vec<Tile>,
+    /// If the cluster cannot lose any machine, the advice on what to do and the path of its page.
+    redundancy_advice: Option<(String, String)>,
+    is_single_machine: bool,
+    tiles: Vec<MachineTile>,
     more_machines: usize,
     totals: Totals,
-    /// Which counts the longer curves lack.
+    /// A note that the charts lack the counts of machines that have left.
     departed: Option<String>,
     charts: Charts,
 }
 
-impl Overview {
-    /// The first steps come before the figures only while the cluster has neither users of its data
-    /// nor an alarm.
+impl OverviewPage {
+    /// Whether the first steps are shown above the figures. They are while the cluster is not yet
+    /// in use and has no alarm.
     fn steps_lead(&self) -> bool {
         self.view.alarms.is_empty() && self.steps.as_ref().is_some_and(|steps| !steps.is_in_use())
     }
 }
 
-impl View {
+impl OverviewView {
     fn kind(&self) -> &'static str {
         match self.verdict.state {
             verdict::State::Ok => "ok",
@@ -99,33 +100,35 @@ impl View {
     }
 }
 
-/// One machine.
-struct Tile {
+/// The summary of one machine on the overview.
+struct MachineTile {
     id: u64,
     name: String,
-    /// The one that is asked.
-    me: bool,
+    /// Whether this is the machine that serves the page.
+    is_local: bool,
     state: Light,
     since: String,
-    needs_a_look: bool,
+    needs_attention: bool,
     release: String,
     figures: Option<FiguresView>,
 }
 
-/// All machines together.
+/// The totals of the whole cluster.
 struct Totals {
     keys: String,
     stored: String,
-    /// Parts of 100 of all copies that are there and complete, and why not all are.
+    /// The percentage of all copies that are available and complete.
     copies_percent: u64,
+    /// A description of the copies, with the reason if some are missing.
     copies: String,
-    /// When the disk of this machine is full, where that can be said.
+    /// A sentence on when this machine's disk will be full, or empty if there is no forecast.
     forecast: String,
 }
 
-/// What a new cluster needs; gone when it has it.
+/// The setup checklist of a new cluster. It is hidden once the cluster is in use and has backups
+/// and alarm mail.
 struct FirstSteps {
-    /// The first bucket.
+    /// The name of the first bucket, if there is one.
     bucket: Option<String>,
     has_token: bool,
     has_data: bool,
@@ -144,10 +147,15 @@ impl FirstSteps {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let range = range(&Query::parse(&uri, &["range"])?)?;
-    let may = visit.caller.may(Need::Admin);
+    let is_admin = visit.caller.may(Need::Admin);
     let page = Page::live(&node, &visit, Section::Overview, "Overview");
-    let steps = if may { first_steps(&node).await } else { None };
-    page::render(&Overview {
+    let steps = if is_admin {
+        first_steps(&node).await
+    } else {
+        None
+    };
+
+    page::render(&OverviewPage {
         page,
         range,
         steps,
@@ -155,11 +163,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// How far back to look, by one of the names of [`Range`].
+/// Parses the parameter `range`, which selects the period of the charts.
 pub fn range(query: &Query) -> Result<Range, Refused> {
     let Some(name) = query.text("range")? else {
         return Ok(Range::Fine);
     };
+
     let known = Range::ALL.into_iter().find(|range| range.name() == name);
     known.ok_or_else(|| {
         let names = Range::ALL.map(Range::name).join(", ");
@@ -170,7 +179,7 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
     })
 }
 
-async fn view(node: &Node, range: Range, reads_data: bool) -> View {
+async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
     let (activity, availability, alarms, snapshot, devices) = tokio::join!(
         node.activities.recent(range),
         node.availability.recent_view(),
@@ -179,6 +188,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         node.fleets.last_seen.count(None, DEVICE_COUNT_TIMEOUT),
     );
     let names = node.control.node_names();
+
     let mut verdict = node.verdicts.judge(snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::State::Degraded;
@@ -192,27 +202,29 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
                 .facts
                 .resources
                 .iter()
-                .any(|it| it.kind == ResourceKind::Class)
+                .any(|resource| resource.kind == ResourceKind::Class)
     });
 
     let mut curves = Curves::new(snapshot, range);
     curves.marks = machine_charts::marks(&activity);
     let mut machine_charts =
         Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
-    // The curves of outcomes show the same rate, and tell the app's calls apart.
+    // The charts of outcomes already show the request rate, with the app's calls on a line of their
+    // own.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
     let survives = node.ring.survives();
-    let mut tiles: Vec<Tile> = node
+    let mut tiles: Vec<MachineTile> = node
         .membership
         .list()
         .into_iter()
         .map(|member| tile(node.cluster.who.node, member))
         .collect();
     let machines = tiles.len();
-    sort::by_key(&mut tiles, |tile| !tile.needs_a_look);
+    sort::by_key(&mut tiles, |tile| !tile.needs_attention);
     tiles.truncate(TILES_MAX);
-    View {
+
+    OverviewView {
         pending: node.hub.pending(),
         verdict,
         workload: Workload::of(node, &curves),
@@ -228,9 +240,9 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
             .update
             .filter(|update| !update.is_preview && update.state != "finished"),
         loopback_only: node.addresses.is_loopback_only(),
-        weak: (survives.machines == 0 && !lacks_quorum)
+        redundancy_advice: (survives.machines == 0 && !lacks_quorum)
             .then(|| (show::sentence(&survives.next), survives.page)),
-        is_one: machines == 1,
+        is_single_machine: machines == 1,
         more_machines: machines - tiles.len(),
         tiles,
         totals: totals(node, &activity),
@@ -242,23 +254,26 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
     }
 }
 
-fn tile(me: NodeId, member: MemberView) -> Tile {
+fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
     let state = members::state(&member);
     let serving = members::serving(&member);
-    // Where it is there, what it does for devices says more.
+    // If a machine is up but does not serve normally, show that instead of its state.
     let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() {
         serving
     } else {
         state
     };
-    Tile {
+
+    MachineTile {
         id: member.id.0,
-        me: member.id == me,
-        needs_a_look: !matches!(state.kind, "ok" | "")
+        is_local: member.id == local_id,
+        needs_attention: !matches!(state.kind, "ok" | "")
             || member.figures.as_ref().is_some_and(members::is_low),
-        figures: member
-            .figures
-            .filter(|_| matches!(member.state.as_str(), "up" | "suspect")),
+        figures: if members::is_running(&member) {
+            member.figures
+        } else {
+            None
+        },
         name: member.name,
         state,
         since: member.since,
@@ -270,41 +285,44 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     let mut keys = 0;
     let mut bytes = 0;
     let buckets = node.control.buckets();
-    for size in buckets
-        .iter()
-        .filter_map(|(_, bucket)| activity.sizes.get(&bucket.id))
-    {
-        (keys, bytes) = (keys + size.keys, bytes + size.bytes);
+    for (_, bucket) in &buckets {
+        if let Some(size) = activity.sizes.get(&bucket.id) {
+            keys += size.keys;
+            bytes += size.bytes;
+        }
     }
-    let about = if activity.uncounted > 0 {
+
+    let count_prefix = if activity.uncounted > 0 {
         "counting, so far "
     } else {
         ""
     };
+
     let Copies {
-        wanted,
-        there,
-        each,
+        wanted: expected,
+        there: complete,
+        each: per_key,
     } = node.ring.copies();
-    let to_go = node
+    let eta_max_s = node
         .ring
         .view()
         .transfers
         .iter()
         .filter_map(|transfer| transfer.eta_s)
         .max();
-    let copies = match (there == wanted, to_go) {
-        (true, _) if each == 1 => "One copy of everything, on one machine".to_owned(),
-        (true, _) => format!("{each} copies of everything, on different machines"),
+    let copies = match (complete == expected, eta_max_s) {
+        (true, _) if per_key == 1 => "One copy of everything, on one machine".to_owned(),
+        (true, _) => format!("{per_key} copies of everything, on different machines"),
         (false, _) if node.handoff.pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) => "The rest are on machines that are down or still comparing".to_owned(),
     };
+
     Totals {
-        keys: format!("{about}{}", units::count(keys)),
+        keys: format!("{count_prefix}{}", units::count(keys)),
         stored: units::size(bytes),
-        copies_percent: (there as u64 * 100)
-            .checked_div(wanted as u64)
+        copies_percent: (complete as u64 * 100)
+            .checked_div(expected as u64)
             .unwrap_or(100),
         copies,
         forecast: forecast(&node.sampler.history(Range::Fine).forecast),
@@ -318,15 +336,12 @@ fn describe_update(update: &RolloutView) -> String {
         "stopped" => "has stopped",
         _ => "waits for you to finish it",
     };
-    format!(
-        "The {} to {} {state}.",
-        if update.is_rollback {
-            "rollback"
-        } else {
-            "update"
-        },
-        update.release
-    )
+    let kind = if update.is_rollback {
+        "rollback"
+    } else {
+        "update"
+    };
+    format!("The {kind} to {} {state}.", update.release)
 }
 
 fn forecast(forecast: &Forecast) -> String {
@@ -349,24 +364,28 @@ fn first_command(node: &Node) -> String {
     command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
 }
 
-/// What a device would send, about a place in the data.
-pub fn command(node: &Node, what: &str, place: &str) -> String {
+/// Builds an example `curl` command with `options`. `path` begins with the name of a bucket.
+pub fn command(node: &Node, options: &str, path: &str) -> String {
     let url = node.addresses.first_to_open().unwrap_or_default();
-    // No device knows the authority of a new cluster.
-    let ca = if url.starts_with("https:") {
+    // A device does not trust the certificate authority of a new cluster yet.
+    let ca_option = if url.starts_with("https:") {
         " --cacert ringfort-ca.pem"
     } else {
         ""
     };
+
     let bucket = node
         .control
-        .local_bucket(place.split(['/', '?']).next().unwrap_or_default());
+        .local_bucket(path.split(['/', '?']).next().unwrap_or_default());
     let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) {
         "files"
     } else {
         "kv"
     };
-    format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{place}'")
+
+    format!(
+        "curl{ca_option} {options}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{path}'"
+    )
 }
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
@@ -384,6 +403,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         .sizes
         .values()
         .any(|size| size.keys > 0);
+
     let settings = node.configuration.now();
     let settings = settings.configured();
     let has_mail = settings
@@ -398,6 +418,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         ),
         ("/settings/mail", "alarm mail", has_mail),
     ];
+
     let steps = FirstSteps {
         bucket,
         has_token,
@@ -406,5 +427,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         machines: node.membership.list().len(),
         command: first_command(node),
     };
-    (!steps.is_in_use() || guards.iter().any(|(.., is_set)| !is_set)).then_some(steps)
+
+    let is_complete = steps.is_in_use() && guards.iter().all(|(.., is_set)| *is_set);
+    if is_complete { None } else { Some(steps) }
 }

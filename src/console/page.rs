@@ -1,5 +1,5 @@
-//! What all pages share: who visits, the frame around the content, the headers that lock the
-//! browser down, and how a refusal looks. A page is one handler file and one template that extends
+//! The parts that all pages share: the visitor, the frame around the content, the security headers,
+//! and the page of a refusal. A page is one handler file and one template that extends
 //! `layout.html`:
 //!
 //! ```ignore
@@ -40,22 +40,22 @@ use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// Where a page gets the events that keep it live.
+/// The path of the event stream that keeps a page up to date.
 pub const LIVE_PATH: &str = "/live";
 
-/// A page's answer.
+/// The result of a console handler.
 pub type Answer = Result<Response, Refused>;
 
-/// Nothing from outside, nothing inline, no frame, no plug-in; forms go nowhere else.
+/// Forbids external and inline content, framing, plug-ins, and forms that submit to another origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// On every answer of the console, where the handler has not said something else.
-const HEADERS: [(HeaderName, &str); 7] = [
+/// The headers of every console response, unless its handler has set another value.
+const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
     (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // Not `no-referrer`: with it a browser says `Origin: null` with our own forms, and could not
-    // prove where it is.
+    // With `no-referrer`, a browser would send `Origin: null` with the console's own forms, and
+    // they would fail the origin check.
     (header::REFERRER_POLICY, "same-origin"),
     (
         HeaderName::from_static("cross-origin-opener-policy"),
@@ -75,7 +75,7 @@ const HEADERS: [(HeaderName, &str); 7] = [
 /// The cookie that keeps the choice of a theme.
 pub const THEME_COOKIE: &str = "ringfort-theme";
 
-/// Light, dark, or what the system says.
+/// The colour theme. `Auto` follows the setting of the visitor's system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Theme {
     Auto,
@@ -84,10 +84,10 @@ pub enum Theme {
 }
 
 impl Theme {
-    /// All of them, in the order of the menu.
+    /// All themes, in the order of the menu.
     pub const ALL: [Self; 3] = [Self::Auto, Self::Light, Self::Dark];
 
-    /// As in the cookie and the document.
+    /// Returns the name that the cookie and the HTML document use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -96,7 +96,7 @@ impl Theme {
         }
     }
 
-    /// For people.
+    /// Returns the label for the menu.
     pub fn label(self) -> &'static str {
         match self {
             Self::Auto => "Auto",
@@ -122,23 +122,23 @@ impl Theme {
 #[derive(Debug, Clone)]
 pub struct Snapshot(pub String);
 
-/// Who visits, and how.
+/// The visitor and the properties of the request that every page needs.
 #[derive(Debug, Clone)]
 pub struct Visit {
     pub caller: Caller,
     pub theme: Theme,
-    /// Path and query, to come back to.
-    pub here: String,
+    /// The path and query of the page, to which forms and links return.
+    pub current_url: String,
     /// See [`Snapshot`].
     pub is_snapshot: bool,
-    /// Whether htmx asks, which wants a fragment.
-    pub partial: bool,
-    /// Whether nobody on the way can read what is said.
+    /// Whether htmx sent the request, and so expects a fragment of a page.
+    pub is_htmx: bool,
+    /// Whether the browser uses HTTPS, to this node or to a proxy in front of it.
     pub secure: bool,
 }
 
 impl Visit {
-    /// What a request says about its visitor.
+    /// Reads the visit from the parts of a request.
     pub fn of(uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
         let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
@@ -149,14 +149,14 @@ impl Visit {
                 .unwrap_or_else(|| Caller::anonymous(None)),
             secure: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
-            here: snapshot.unwrap_or(target).to_owned(),
+            current_url: snapshot.unwrap_or(target).to_owned(),
             is_snapshot: snapshot.is_some(),
-            partial: headers.contains_key("hx-request"),
+            is_htmx: headers.contains_key("hx-request"),
         }
     }
 
-    /// Prepares a visit to create something. It then cannot replace what somebody else creates after
-    /// the handler has found the name free.
+    /// Binds the caller to the current control state before a handler creates something. The
+    /// creation then fails if somebody else takes the name after the handler has found it free.
     pub async fn for_creation(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -185,42 +185,42 @@ impl FromRequestParts<Rescue> for Visit {
 /// The frame around a page's content; every template has it as `page`.
 #[derive(Debug, Clone)]
 pub struct Page {
-    /// Of the document and its main heading.
+    /// The title of the document and of its main heading.
     pub title: String,
-    /// What is lit in the navigation.
+    /// The section that the navigation highlights.
     pub section: Section,
     pub node: String,
-    /// Who is signed in; empty where nobody is.
+    /// The name of the signed-in user, or empty if nobody is signed in.
     pub user: String,
-    /// Who visits: a page offers what they may.
+    /// The visitor. A page offers only the actions that they may take.
     pub caller: Caller,
-    /// Whether they may see how the node runs; where not, the page says no more of it than its
-    /// name.
+    /// Whether the visitor may see the node's status. If not, the page shows only the node's name.
     pub observes: bool,
     pub theme: Theme,
-    /// Path and query of this page.
-    pub here: String,
+    /// The path and query of this page.
+    pub current_url: String,
     /// Whether the whole page updates itself. Otherwise only its header does.
     pub is_live: bool,
     pub survives: Survives,
     pub is_all_drained: bool,
-    /// What is wrong, worst first.
+    /// The active alarms, the most severe first.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs whose feature this cluster does not use.
     pub unused: Vec<&'static str>,
 }
 
 impl Page {
-    /// The frame of one page.
+    /// Builds the frame of a page in which only the header is live.
     pub fn new(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
         let observes = visit.caller.may(Need::Observe) && !visit.caller.is_limited();
-        // A device's token opens no page; a person keeps the way out, and to the password.
-        let known = observes || visit.caller.via == Via::Session;
+        // A device's token opens no page. A signed-in person always gets the links to sign out and
+        // to change the password.
+        let shows_user = observes || visit.caller.via == Via::Session;
         Self {
             title: title.into(),
             section,
             node: node.cluster.who.name.clone(),
-            user: if known {
+            user: if shows_user {
                 visit.caller.name.to_string()
             } else {
                 String::new()
@@ -228,7 +228,7 @@ impl Page {
             caller: visit.caller.clone(),
             observes,
             theme: visit.theme,
-            here: visit.here.clone(),
+            current_url: visit.current_url.clone(),
             is_live: false,
             survives: node.ring.survives(),
             is_all_drained: node.cluster.is_all_drained(),
@@ -241,7 +241,7 @@ impl Page {
         }
     }
 
-    /// As the owner of a healthy cluster sees it.
+    /// Builds the frame that the machine owner of a healthy cluster sees.
     #[cfg(test)]
     pub(crate) fn for_test(section: Section) -> Self {
         Self {
@@ -252,7 +252,7 @@ impl Page {
             caller: Caller::local(),
             observes: true,
             theme: Theme::Auto,
-            here: "/".to_owned(),
+            current_url: "/".to_owned(),
             is_live: true,
             survives: Survives {
                 machines: 1,
@@ -266,7 +266,7 @@ impl Page {
         }
     }
 
-    /// The frame of a page that is rendered again at every beat.
+    /// Builds the frame of a page that is rendered again at every beat.
     pub fn live(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
         Self {
             is_live: !visit.is_snapshot,
@@ -277,7 +277,7 @@ impl Page {
     /// The URL of the page's events.
     pub fn stream(&self) -> String {
         if self.is_live {
-            format!("{LIVE_PATH}?page={}", show::escaped(&self.here))
+            format!("{LIVE_PATH}?page={}", show::escaped(&self.current_url))
         } else {
             LIVE_PATH.to_owned()
         }
@@ -294,17 +294,19 @@ impl Page {
 
     /// The tabs of this page's section. The page of a single item has none.
     pub fn tabs(&self) -> Option<Tabs> {
-        self.observes
-            .then(|| Tabs::of(self.section, &self.title, &self.caller, &self.unused))
-            .flatten()
+        if !self.observes {
+            return None;
+        }
+        Tabs::of(self.section, &self.title, &self.caller, &self.unused)
     }
 
-    /// The worst of what is wrong: what follows from a lesser thing may be.
+    /// Returns the most severe alarm, even if it is the consequence of a less severe one.
     pub fn worst(&self) -> Option<&Alarm> {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// What follows from another alarm is none of its own for whoever has to act.
+    /// Counts the alarms for the header, as at least one. An alarm that follows from another is not
+    /// counted, because it needs no action of its own.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()
@@ -313,12 +315,12 @@ impl Page {
             .max(1) as u64
     }
 
-    /// Why the badge does not say more.
-    pub fn why(&self) -> String {
+    /// Explains why the cluster cannot lose more machines.
+    pub fn survival_reason(&self) -> String {
         show::sentence(&self.survives.reason)
     }
 
-    /// How many machines may go at once, in words.
+    /// Describes how many machines the cluster can lose at once.
     pub fn can_lose(&self) -> String {
         match self.survives.machines {
             0 => "Cannot lose a machine now".to_owned(),
@@ -331,8 +333,8 @@ impl Page {
         self.alarms.iter().any(|alarm| alarm.code == Code::NoQuorum)
     }
 
-    /// What to do to survive more.
-    pub fn next(&self) -> String {
+    /// Describes what would let the cluster lose more machines.
+    pub fn survival_advice(&self) -> String {
         show::sentence(&self.survives.next)
     }
 
@@ -347,7 +349,7 @@ impl Page {
     }
 }
 
-/// How an alarm is drawn.
+/// Returns the CSS class of an alarm.
 pub fn kind(alarm: &Alarm) -> &'static str {
     if alarm.severity == Severity::Critical {
         "bad"
@@ -360,7 +362,7 @@ pub fn render(template: &impl Template) -> Answer {
     render_as(StatusCode::OK, template)
 }
 
-/// The same with another status, such as 422 for a form with a mistake in it.
+/// Renders a page with the given status, such as 422 for a form with invalid input.
 pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
     Ok((status, Html(to_html(template)?)).into_response())
 }
@@ -375,22 +377,22 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form in place of another page than the form's own.
+/// Renders the result of a form so that it appears at `url`, not at the form's own page.
 pub fn render_at(url: String, template: &impl Template) -> Answer {
     let mut response = render(template)?;
     response.extensions_mut().insert(Snapshot(url));
     Ok(response)
 }
 
-/// Refuses a form on a page that the handler has rendered, where a reload of the form's own page
-/// would not do.
+/// Refuses a form, and shows the refusal on `template`. Use it if the form's usual page lacks
+/// something that the user needs to correct the input.
 pub fn refuse_on(problem: Problem, template: &impl Template) -> Answer {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
     Ok(response)
 }
 
-/// Renders a page that shows a problem by itself.
+/// Renders a page that displays `problem` itself, with the problem's status.
 pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
     Ok(with_status_of(problem, render(template)?))
 }
@@ -405,21 +407,23 @@ pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Respo
     response
 }
 
-/// What a page says that was reached after a change, by `?done=`; empty otherwise.
-pub fn done(uri: &Uri, words: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
-    done_of(&Query::parse(uri, &["done"])?, words)
+/// Returns the success message that `?done=` selects from `messages`, or an empty string without
+/// that parameter.
+pub fn done(uri: &Uri, messages: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
+    done_of(&Query::parse(uri, &["done"])?, messages)
 }
 
-/// The same of a query that may say more.
-pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
+/// Like [`done`], for a page whose query has other parameters too.
+pub fn done_of(query: &Query, messages: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
     let Some(done) = query.text("done")? else {
         return Ok("");
     };
-    let known = words
+
+    let message = messages
         .iter()
-        .find(|(word, _)| *word == done)
-        .map(|(_, sentence)| *sentence);
-    known.ok_or_else(|| {
+        .find(|(key, _)| *key == done)
+        .map(|(_, message)| *message);
+    message.ok_or_else(|| {
         Refused(Problem::bad_request(
             "bad_parameter",
             "`done` is not a word of this page",
@@ -427,13 +431,13 @@ pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static
     })
 }
 
-/// After a change: the browser asks for `to`, so that a reload repeats nothing.
+/// Redirects the browser to `to` after a change, so that a reload does not repeat the change.
 pub fn see_other(to: &str) -> Response {
     let location = HeaderValue::from_bytes(to.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
 }
 
-/// A refusal on its way to the browser; `?` makes one of a [`Problem`] or a [`NodeError`].
+/// The error of a console handler. `?` converts a [`Problem`] or a [`NodeError`] into it.
 #[derive(Debug, Clone)]
 pub struct Refused(pub Problem);
 
@@ -450,7 +454,8 @@ impl From<NodeError> for Refused {
 }
 
 impl IntoResponse for Refused {
-    /// Bare: the middleware renders the page, because it knows the node and the visitor.
+    /// Returns a response without a body. The middleware renders the page, because it knows the
+    /// node and the visitor.
     fn into_response(self) -> Response {
         let mut response = self.0.status.into_response();
         response.extensions_mut().insert(self);
@@ -467,35 +472,37 @@ struct RefusedPage<'p> {
     sentence: String,
 }
 
-/// The page of a refusal that belongs to no form.
+/// Renders the page of a refusal that belongs to no form.
 pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
-    draw_refusal(
+    render_refusal_page(
         Page::new(node, visit, Section::Outside, title(problem)),
         problem,
     )
 }
 
-/// What a browser gets when the gate does not let it in: the way to the sign-in, or a page that
-/// says why.
-pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedRequest) -> Response {
+/// Builds the response for a request that is rejected before it reaches a handler. A browser gets a
+/// redirect to the sign-in, or a page with the reason.
+pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
-        // A program that lost its way, or script of ours: the document, as everywhere else.
-        return lock_down(problem.into_response());
+        // Other clients, including the console's scripts, get the same problem document as from the
+        // API.
+        return add_security_headers(problem.into_response());
     }
 
     let prefix = crate::under_path::prefix_of(&request.headers).unwrap_or_default();
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
         let next = show::escaped(&request.path_and_query);
-        return lock_down(see_other(&format!("{prefix}/sign-in?next={next}")));
+        return add_security_headers(see_other(&format!("{prefix}/sign-in?next={next}")));
     }
 
-    // A sign-in without a destination ends here.
+    // A sign-in without a destination leads to `/`. Redirect a user who may open only the app's
+    // pages to those pages.
     let uses_pages = request
         .caller
         .as_ref()
-        .is_some_and(|caller| caller.scopes.iter().any(|it| it.is_for_pages()));
+        .is_some_and(|caller| caller.scopes.iter().any(|scope| scope.is_for_pages()));
     if uses_pages && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
-        return lock_down(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
+        return add_security_headers(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
     }
 
     let mut problem = problem;
@@ -511,19 +518,19 @@ pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedReques
             .clone()
             .unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
-        here: local_path(&request.path_and_query).to_owned(),
+        current_url: local_path(&request.path_and_query).to_owned(),
         is_snapshot: true,
-        partial: false,
+        is_htmx: false,
         secure: false,
     };
-    lock_down(refuse(node, &visit, &problem))
+    add_security_headers(refuse(node, &visit, &problem))
 }
 
 pub(super) fn title(problem: &Problem) -> &'static str {
     problem.status.canonical_reason().unwrap_or("Refused")
 }
 
-fn draw_refusal(page: Page, problem: &Problem) -> Response {
+fn render_refusal_page(page: Page, problem: &Problem) -> Response {
     let heading = heading(problem.status);
     let sentence = advice::of_problem(problem);
     let rendered = render_refused(
@@ -538,7 +545,7 @@ fn draw_refusal(page: Page, problem: &Problem) -> Response {
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// A refusal in a few words, by what the visitor can do.
+/// Returns the heading of a refusal's page.
 pub(super) fn heading(status: StatusCode) -> &'static str {
     match status {
         StatusCode::UNAUTHORIZED => "Please sign in",
@@ -554,9 +561,9 @@ pub(super) fn heading(status: StatusCode) -> &'static str {
     }
 }
 
-/// Adds the headers of every answer of the console.
-pub fn lock_down(mut response: Response) -> Response {
-    for (name, value) in HEADERS {
+/// Adds the security headers that the response does not have yet.
+pub fn add_security_headers(mut response: Response) -> Response {
+    for (name, value) in SECURITY_HEADERS {
         response
             .headers_mut()
             .entry(name)

@@ -52,7 +52,7 @@ pub fn tabs(page: &Page) -> Tabs<'_> {
 #[derive(Template)]
 #[template(path = "parts/ranges.html")]
 pub struct Ranges<'a> {
-    /// The page's URL up to its last parameter.
+    /// The page's URL, to which the parameter `range` is appended.
     prefix: &'a str,
     range: Range,
 }
@@ -73,7 +73,7 @@ pub struct Cause<'a> {
 impl HtmlSafe for Cause<'_> {}
 
 impl Cause<'_> {
-    /// A page that everyone who sees the cause may open.
+    /// Returns the URL of a page with details, which everyone who sees the cause may open.
     fn link(&self) -> Option<String> {
         let series = &self.change.series;
         if self.change.resources.contains(&Resource::APP) {

@@ -1,4 +1,4 @@
-//! `/presence`: who is online and at which machine, and who has departed.
+//! `/presence`: lists the ids that are online with their machines, and the ids that have departed.
 
 use askama::Template;
 use axum::extract::State;
@@ -19,27 +19,27 @@ pub const PATH: &str = "/presence";
 
 #[derive(Template)]
 #[template(path = "presence.html")]
-struct Online {
+struct PresencePage {
     page: Page,
     buckets: Vec<String>,
-    /// Empty while no bucket has presence.
+    /// The selected bucket, or empty if no bucket has presence.
     bucket: String,
     prefix: String,
     listing: Listing,
     shows_departed: bool,
-    /// A page of them, and how many there are.
+    /// One page of the departed ids.
     departed: Vec<Departure>,
     departed_count: u64,
     /// The patterns of fleets in this bucket, if the visitor may see fleets.
     places: Vec<(String, Place)>,
-    /// The address with the bucket and the prefix.
+    /// The URL of this page with the bucket and the prefix.
     url: String,
     first: Option<String>,
     next: Option<String>,
 }
 
-impl Online {
-    /// Each fleet whose patterns cover this id, with the page of the device.
+impl PresencePage {
+    /// Returns each fleet whose patterns cover `id`, with the URL of the device's page.
     fn devices(&self, id: &str) -> Vec<(&str, String)> {
         let places = self.places.iter();
         let mut found: Vec<_> = places
@@ -66,10 +66,10 @@ fn places(node: &Node, bucket: &str) -> Vec<(String, Place)> {
     let state = node.control.state();
     let mut places = Vec::new();
     for (name, fleet) in state.sections.fleets.iter() {
-        let here = Place::all_of(&fleet.definition)
+        let in_bucket = Place::all_of(&fleet.definition)
             .into_iter()
             .filter(|place| place.bucket == bucket);
-        places.extend(here.map(|place| (name.clone(), place)));
+        places.extend(in_bucket.map(|place| (name.clone(), place)));
     }
     places
 }
@@ -86,6 +86,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let after = query.text("after")?.unwrap_or_default();
     let shows_departed = query.text("only")? == Some("departed");
     let skip = query.number::<usize>("skip")?.unwrap_or(0);
+
     let (listing, mut departed) = if bucket.is_empty() {
         Default::default()
     } else {
@@ -96,13 +97,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             node.presence.departed(&bucket, prefix).await?,
         )
     };
-    // The list is newer than the memory of departures.
-    departed.retain(|it| {
+
+    // An id that is online again is no longer departed, because the listing is newer than the
+    // departures.
+    departed.retain(|departure| {
         listing
             .ids
-            .binary_search_by(|present| present.id.as_str().cmp(&it.id))
+            .binary_search_by(|present| present.id.as_str().cmp(&departure.id))
             .is_err()
     });
+
     let url = format!(
         "{PATH}?bucket={}&prefix={}",
         show::escaped(&bucket),
@@ -122,7 +126,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             .as_ref()
             .map(|next| format!("{first}&after={}", show::escaped(next)))
     };
-    page::render(&Online {
+
+    page::render(&PresencePage {
         page: Page::new(&node, &visit, Section::Devices, "Presence"),
         places: if visit.caller.may(Need::Admin) {
             places(&node, &bucket)

@@ -77,13 +77,13 @@ fn routes() -> Vec<Route<Rescue>> {
             RETRY_START,
             Need::Operate,
             "Start the worker process now",
-            pages::again,
+            pages::start_again,
         ),
         Route::post(
             "/back",
             Need::Admin,
             "Go back to the previous release",
-            pages::back,
+            pages::roll_back,
         ),
         Route::get(
             crashes::LIST,
@@ -117,7 +117,12 @@ fn routes() -> Vec<Route<Rescue>> {
             "Download a support bundle",
             pages::support,
         ),
-        Route::get("/sign-in", Need::Nothing, "Sign-in form", login::ask),
+        Route::get(
+            "/sign-in",
+            Need::Nothing,
+            "Sign-in form",
+            login::sign_in_form,
+        ),
         Route::post(
             "/sign-in",
             Need::Nothing,
@@ -169,7 +174,7 @@ pub fn route_set() -> RouteSet {
 
 /// The frame around a page's content; every template has it as `page`.
 #[derive(Debug, Clone)]
-pub struct Frame {
+pub struct RescueFrame {
     /// The page's title and main heading.
     pub title: String,
     /// The path of the highlighted tab, or empty if none is highlighted.
@@ -178,12 +183,11 @@ pub struct Frame {
     /// The name of the signed-in user, or empty if nobody is signed in.
     pub user: String,
     pub theme: Theme,
-    /// Path and query of this page.
-    pub here: String,
+    /// The path and query of this page.
+    pub current_url: String,
 }
 
-impl Frame {
-    /// The frame of one page.
+impl RescueFrame {
     pub fn new(
         rescue: &Rescue,
         visit: &Visit,
@@ -201,7 +205,7 @@ impl Frame {
                 String::new()
             },
             theme: visit.theme,
-            here: visit.here.clone(),
+            current_url: visit.current_url.clone(),
         }
     }
 
@@ -223,7 +227,7 @@ pub fn verdict_class(verdict: &Verdict) -> &'static str {
 #[derive(Template)]
 #[template(path = "rescue/refused.html")]
 struct RefusedPage<'p> {
-    page: Frame,
+    page: RescueFrame,
     problem: &'p Problem,
     heading: &'static str,
     sentence: String,
@@ -236,11 +240,11 @@ async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Nex
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {
         response = render_error_page(&rescue, &visit, &problem);
     }
-    page::lock_down(response)
+    page::add_security_headers(response)
 }
 
 fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
-    let page = Frame::new(rescue, visit, "", page::title(problem));
+    let page = RescueFrame::new(rescue, visit, "", page::title(problem));
     let heading = page::heading(problem.status);
     let sentence = show::sentence(&problem.detail);
     let rendered = page::render_refused(
@@ -259,11 +263,12 @@ fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Respo
 /// lacks access or matches no route.
 fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
-        return page::lock_down(problem.into_response());
+        return page::add_security_headers(problem.into_response());
     }
+
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
         let next = show::escaped(&request.path_and_query);
-        return page::lock_down(page::see_other(&format!("/sign-in?next={next}")));
+        return page::add_security_headers(page::see_other(&format!("/sign-in?next={next}")));
     }
 
     let visit = Visit {
@@ -273,9 +278,9 @@ fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedReques
             .clone()
             .unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
-        here: page::local_path(&request.path_and_query).to_owned(),
-        partial: false,
+        current_url: page::local_path(&request.path_and_query).to_owned(),
+        is_htmx: false,
         secure: false,
     };
-    page::lock_down(render_error_page(rescue, &visit, &problem))
+    page::add_security_headers(render_error_page(rescue, &visit, &problem))
 }

@@ -37,13 +37,13 @@ pub struct Responder {
     pub dispatcher: Dispatcher,
 }
 
-/// A request, as the form that has sent it.
+/// A request, described as the submission of a form.
 struct Submission {
     method: &'static str,
     /// The form's action.
     url: String,
     fields: Form,
-    /// The pages that may have the form, the likeliest first.
+    /// The URLs of the pages that may contain the form, the most likely one first.
     pages: Vec<String>,
 }
 
@@ -56,17 +56,18 @@ pub async fn middleware(
     parts.extensions.insert(Arc::clone(&responder));
     let visitor = Visitor::of(&parts);
 
-    let answer = if parts.method == Method::POST {
+    let result = if parts.method == Method::POST {
         let fields = form::receive(&responder.node, &mut parts, body).await;
         Box::pin(responder.post(&visitor, parts, fields, next)).await
     } else {
         Box::pin(responder.get(&visitor, parts, next)).await
     };
-    page::lock_down(
-        answer.unwrap_or_else(|Refused(problem)| {
-            page::refuse(&responder.node, &visitor.visit, &problem)
-        }),
-    )
+
+    let response = match result {
+        Ok(response) => response,
+        Err(Refused(problem)) => page::refuse(&responder.node, &visitor.visit, &problem),
+    };
+    page::add_security_headers(response)
 }
 
 impl Responder {
@@ -93,25 +94,24 @@ impl Responder {
             return complete_response(response, &visitor.visit).await;
         };
 
-        // Only a wrong filter or a refused download has a page on which it can be corrected.
-        let is_invalid = [
-            StatusCode::BAD_REQUEST,
-            StatusCode::CONFLICT,
-            StatusCode::UNPROCESSABLE_ENTITY,
-        ]
-        .contains(&problem.status);
+        // Only an invalid filter or a refused download has a form in which the user can correct it.
+        let is_invalid = matches!(
+            problem.status,
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
+        );
         let is_correctable =
             (is_invalid && uri.query().is_some()) || dispatch::is_download(uri.path());
-        let Some(fields) = Form::parse(uri.query().unwrap_or_default())
-            .ok()
-            .filter(|_| is_correctable)
-        else {
+        if !is_correctable {
+            return Err(problem.into());
+        }
+        let Ok(fields) = Form::parse(uri.query().unwrap_or_default()) else {
             return Err(problem.into());
         };
+
         let url = uri.path().to_owned();
         let submission = Submission {
             method: "GET",
-            pages: pages_above(&url),
+            pages: candidate_pages(&url),
             url,
             fields,
         };
@@ -119,17 +119,17 @@ impl Responder {
     }
 
     async fn post(&self, visitor: &Visitor, mut parts: Parts, fields: Form, next: Next) -> Answer {
-        let url = visitor.visit.here.clone();
-        let named = fields
+        let url = visitor.visit.current_url.clone();
+        let named_page = fields
             .given(PAGE_FIELD)
             .map(page::local_path)
-            .filter(|it| dispatch::page_route(it).is_some());
-        let pages: Vec<_> = named
+            .filter(|url| dispatch::page_route(url).is_some());
+        let pages: Vec<_> = named_page
             .map(str::to_owned)
             .into_iter()
-            .chain(pages_above(&url))
+            .chain(candidate_pages(&url))
             .collect();
-        let here = pages.first().cloned().unwrap_or_else(|| "/".to_owned());
+        let current_url = pages.first().cloned().unwrap_or_else(|| "/".to_owned());
         let submission = Submission {
             method: "POST",
             url,
@@ -139,7 +139,7 @@ impl Responder {
 
         let is_edit = submission.fields.has(stale::SHOWN_FIELD);
         if is_edit {
-            match self.check_edit(visitor, &submission, &here).await {
+            match self.check_edit(visitor, &submission, &current_url).await {
                 // The control group refuses the edit if a change arrives after this check.
                 Ok(base) => parts.extensions.insert(visitor.visit.caller.based_on(base)),
                 Err(problem) => {
@@ -148,17 +148,19 @@ impl Responder {
             };
         }
 
-        parts.extensions.insert(Snapshot(here.clone()));
+        parts.extensions.insert(Snapshot(current_url.clone()));
         let mut response = next.run(Request::from_parts(parts, ().into())).await;
+
         let refusal = response.extensions_mut().remove();
-        let here = response
+        let current_url = response
             .extensions_mut()
             .remove()
-            .map_or(here, |Snapshot(url)| url);
+            .map_or(current_url, |Snapshot(url)| url);
         let visit = Visit {
-            here,
+            current_url,
             ..visitor.visit.clone()
         };
+
         match refusal {
             Some(Refused(problem)) if dispatch::is_html(&response) => {
                 let page = dispatch::read_html(response.into_body()).await?;
@@ -166,8 +168,10 @@ impl Responder {
                     .await
             }
             Some(Refused(problem)) if is_edit && problem.code == stale::CONFLICT => {
-                // The check names the field that has changed.
-                let checked = self.check_edit(visitor, &submission, &visit.here).await;
+                // Repeat the check, because its error names the field that has changed.
+                let checked = self
+                    .check_edit(visitor, &submission, &visit.current_url)
+                    .await;
                 let problem = checked.err().unwrap_or(problem);
                 self.show_refusal(visitor, &submission, problem, None).await
             }
@@ -196,7 +200,8 @@ impl Responder {
         Ok(base)
     }
 
-    /// `page` is the form's page, if that is rendered already.
+    /// Renders the page of the submitted form with `problem` shown in it. `page` is that page, if
+    /// the handler has rendered it already.
     async fn show_refusal(
         &self,
         visitor: &Visitor,
@@ -204,14 +209,14 @@ impl Responder {
         problem: Problem,
         mut page: Option<String>,
     ) -> Answer {
-        let mut here = submission.pages.first();
+        let mut current_url = submission.pages.first();
         for url in &submission.pages {
             if page.is_none() {
                 page = self.dispatcher.render_snapshot(visitor, url).await.ok();
-                here = Some(url);
+                current_url = Some(url);
             }
         }
-        let (Some(page), Some(here)) = (page, here) else {
+        let (Some(page), Some(current_url)) = (page, current_url) else {
             return Err(problem.into());
         };
 
@@ -220,10 +225,11 @@ impl Responder {
         let page = complete(
             &page,
             &Visit {
-                here: here.clone(),
+                current_url: current_url.clone(),
                 ..visitor.visit.clone()
             },
         )?;
+
         let mut document = Document::parse(&page)?;
         let form = submission.find_form(&document);
         refill::show_refusal(&mut document, form.as_ref(), &submission.fields, &problem);
@@ -246,15 +252,16 @@ impl Submission {
     }
 }
 
-/// The URL itself and the paths above it, as far as they are pages.
-fn pages_above(url: &str) -> Vec<String> {
+/// Returns the URLs that may be the page of a form with this action: the URL itself, the page of
+/// its group of settings, and its parent paths.
+fn candidate_pages(url: &str) -> Vec<String> {
     let path = url.split('?').next().unwrap_or_default();
-    let above = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
+    let parents = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
     let pages = [url]
         .into_iter()
         .chain(shared::page_of_action(path))
-        .chain(above)
-        .filter(|it| dispatch::page_route(it).is_some());
+        .chain(parents)
+        .filter(|url| dispatch::page_route(url).is_some());
     pages.map(str::to_owned).collect()
 }
 
@@ -273,7 +280,7 @@ async fn complete_response(response: Response, visit: &Visit) -> Answer {
 /// not follow.
 pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
     let mut document = Document::parse(page)?;
-    let here = without_success(&visit.here);
+    let current_url = without_success_parameters(&visit.current_url);
     let hidden = |name, value: &str| {
         format!(
             "<input type=\"hidden\" name=\"{name}\" value=\"{}\">",
@@ -291,10 +298,11 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
             continue;
         }
 
-        // They come first, because the fields of an upload are read only up to its file.
+        // The hidden fields come first, because the fields of an upload are read only up to its
+        // file.
         let mut fields = String::new();
-        if element.get("action").as_deref() != Some(&here) {
-            fields += &hidden(PAGE_FIELD, &here);
+        if element.get("action").as_deref() != Some(&current_url) {
+            fields += &hidden(PAGE_FIELD, &current_url);
         }
         if element.has("data-edit") {
             fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
@@ -302,14 +310,14 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
         document.prepend(form.element, fields);
     }
 
-    // A link asks an anonymous visitor to sign in.
+    // An anonymous visitor keeps all links, because following one leads to the sign-in.
     if visit.caller.via != Via::Anonymous {
-        disable_closed_links(&mut document, visit);
+        disable_forbidden_links(&mut document, visit);
     }
     Ok(document.render())
 }
 
-fn disable_closed_links(document: &mut Document<'_>, visit: &Visit) {
+fn disable_forbidden_links(document: &mut Document<'_>, visit: &Visit) {
     let rows = crate::route_set().rows;
     if rows
         .iter()
@@ -325,7 +333,7 @@ fn disable_closed_links(document: &mut Document<'_>, visit: &Visit) {
             .and_then(|url| dispatch::route_of("GET", &url));
         if route.is_some_and(|route| dispatch::check_access(&visit.caller, route).is_err()) {
             link.remove("href");
-            // Their text is only a call to follow them.
+            // Hide buttons and onward links, because their text is useless without the link.
             link.toggle(
                 "hidden",
                 link.has_class("button") || link.has_class("onward"),
@@ -334,10 +342,11 @@ fn disable_closed_links(document: &mut Document<'_>, visit: &Visit) {
     }
 }
 
-fn without_success(url: &str) -> String {
+fn without_success_parameters(url: &str) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
+
     let is_success =
         |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
     let kept: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();

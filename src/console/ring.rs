@@ -1,5 +1,5 @@
-//! `/ring`: who owns what, drawn; how every partition stands; where a key is; what is staged, and
-//! what is on its way. The drawing is made here, from the layout that this node knows.
+//! `/ring`: a diagram of the partitions' owners and health, a lookup of a key's location, the
+//! staged plan and the running transfers. It shows the layout that this node knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use axum::response::Response;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Refused, Section, Visit};
-use crate::ring::draw::{Drawing, Look};
+use crate::ring::draw::{Drawing, MachineStyle};
 use crate::ring::what_if::WhatIf;
 use crate::{data, form, page, show};
 use ringfort_base::id::NodeId;
@@ -34,35 +34,35 @@ use ringfort_runtime::error::NodeError;
 pub mod draw;
 pub mod what_if;
 
-/// The page.
+/// The path of the ring page.
 pub const RING: &str = "/ring";
-/// Stages a plan for all machines.
+/// The action that stages a plan for all machines.
 pub const STAGE: &str = "/ring/stage";
-/// Begins what is staged.
+/// The action that commits the staged plan.
 pub const COMMIT: &str = "/ring/commit";
-/// Drops it.
+/// The action that discards the staged plan.
 pub const CLEAR: &str = "/ring/clear";
-/// What is on its way waits.
+/// The action that pauses handoff.
 pub const PAUSE: &str = "/ring/pause";
-/// It goes on.
+/// The action that resumes handoff.
 pub const RESUME: &str = "/ring/resume";
 
-/// A longer list would make the page heavy, so with more buckets the name is typed.
+/// The most buckets in the lookup's list. With more, the user types the name, which keeps the page
+/// small.
 const BUCKETS_OFFERED: usize = 100;
 
-/// How long handoff may be paused, in words of the form; the first is the choice unless another is
-/// made.
-pub const PAUSES: [(&str, &str); 4] = [
+/// The durations that the pause form offers, each as a value and a label. The first is the default.
+pub const PAUSE_DURATIONS: [(&str, &str); 4] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),
     ("8h", "8 hours"),
     ("3d", "3 days"),
 ];
 
-/// What has to be typed before acked writes are given up.
-const ACCEPT: &str = "accept loss";
+/// The text that the user must type to accept the loss of acknowledged writes.
+const ACCEPT_LOSS: &str = "accept loss";
 
-/// What a page says after a change.
+/// The success messages, by the value of `?done=`.
 const DONE: [(&str, &str); 5] = [
     (
         "staged",
@@ -74,15 +74,15 @@ const DONE: [(&str, &str); 5] = [
     ("resumed", "Copying goes on."),
 ];
 
-/// What on the ring somebody points at.
+/// The partition and the machine that the visitor has selected in the diagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Choice {
+pub struct RingSelection {
     partition: Option<u8>,
     node: Option<u64>,
 }
 
-impl Choice {
-    /// What a query asks for.
+impl RingSelection {
+    /// Parses the selection from a URL's query.
     pub fn of(query: &Query) -> Result<Self, Refused> {
         Ok(Self {
             partition: query.number("p")?,
@@ -93,15 +93,15 @@ impl Choice {
 
 #[derive(Template)]
 #[template(path = "ring.html")]
-struct Ring {
+struct RingPage {
     page: Page,
-    view: View,
-    asked: KeyLookup,
+    view: RingPageView,
+    lookup: KeyLookup,
     what_if: WhatIf,
     done: &'static str,
 }
 
-/// Where it is shown where a key is.
+/// Returns the URL of the ring page with the location of a key.
 pub fn where_url(bucket: &str, key: &[u8]) -> String {
     format!(
         "{RING}?bucket={}&key={}#where",
@@ -110,48 +110,48 @@ pub fn where_url(bucket: &str, key: &[u8]) -> String {
     )
 }
 
-/// A key that somebody looks for.
+/// The input and the result of the form that locates a key.
 #[derive(Default)]
 struct KeyLookup {
     bucket: String,
     key: String,
     found: Option<KeyLocation>,
-    /// Its page, for whoever may see values.
+    /// The URL of the key's page, if the visitor may read data.
     key_url: Option<String>,
     buckets: Vec<String>,
 }
 
-struct View {
+struct RingPageView {
     ring: RingView,
     drawing: Drawing,
     kind: &'static str,
     sentence: String,
-    /// Whole, below, lost, of the buckets for which they stand worst.
+    /// The number of partitions in each state of health. A partition counts with its worst state
+    /// over all buckets.
     counts: HealthCounts,
     are_all_up: bool,
-    shares: Vec<(ShareView, Look)>,
+    shares: Vec<(ShareView, MachineStyle)>,
     more_shares: usize,
-    chosen: Option<Chosen>,
+    selected: Option<SelectedPartition>,
     node: Option<(NodeId, String)>,
     plans: PlansView,
-    /// Moves from where to where, by who gets them.
-    may: bool,
+    may_operate: bool,
 }
 
-/// The partition that was pointed at.
-struct Chosen {
+/// The details of the selected partition.
+struct SelectedPartition {
     partition: PartitionView,
     health: &'static str,
-    owners: Vec<Owner>,
+    owners: Vec<PartitionOwner>,
 }
 
-/// An owner of it.
-struct Owner {
+/// A current or future owner of the selected partition.
+struct PartitionOwner {
     id: NodeId,
     name: String,
     up: bool,
     synced: bool,
-    comes: bool,
+    is_incoming: bool,
 }
 
 fn names(node: &Node) -> BTreeMap<NodeId, String> {
@@ -162,16 +162,20 @@ fn names(node: &Node) -> BTreeMap<NodeId, String> {
         .collect()
 }
 
-fn view(node: &Node, choice: Choice, may: bool) -> View {
+fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageView {
     let ring = node.ring.view();
     let names = names(node);
-    let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
-    let looks = draw::looks(&ring, &node.cluster.live());
-    let drawing = draw::draw(&ring, &looks, &names, chosen_node);
-    let count = |word| {
+    let selected_node = selection
+        .node
+        .map(NodeId)
+        .filter(|id| names.contains_key(id));
+    let styles = draw::styles(&ring, &node.cluster.live());
+    let drawing = draw::draw(&ring, &styles, &names, selected_node);
+
+    let count = |health| {
         ring.partitions
             .iter()
-            .filter(|partition| draw::worst(partition) == word)
+            .filter(|partition| draw::worst_health(partition) == health)
             .count()
     };
     let counts = HealthCounts {
@@ -179,12 +183,14 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
         below: count("below"),
         lost: count("lost"),
     };
-    let are_all_up = looks.values().all(|look| *look != Look::Down);
-    let (kind, sentence) = sentence(&ring, counts, are_all_up);
+
+    let are_all_up = styles.values().all(|style| *style != MachineStyle::Down);
+    let (kind, sentence) = summarize(&ring, counts, are_all_up);
+
     let down: Vec<&str> = ring
         .nodes
         .iter()
-        .filter(|share| looks.get(&share.id) == Some(&Look::Down))
+        .filter(|share| styles.get(&share.id) == Some(&MachineStyle::Down))
         .map(|share| share.name.as_str())
         .collect();
     let sentence = match *down.as_slice() {
@@ -196,9 +202,9 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
 
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
     let shares = shares
-        .filter_map(|share| Some((share.clone(), *looks.get(&share.id)?)))
+        .filter_map(|share| Some((share.clone(), *styles.get(&share.id)?)))
         .collect();
-    let chosen = choice.partition.and_then(|id| {
+    let selected = selection.partition.and_then(|id| {
         ring.partitions
             .iter()
             .find(|partition| partition.id.0 == id)
@@ -211,10 +217,11 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
         .map(|bucket| bucket.numbers.now.n)
         .fold(3, u8::max)
         .into();
-    View {
-        chosen: chosen
-            .map(|partition| of_partition(partition, replicas, &names, &node.cluster.live())),
-        node: chosen_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
+
+    RingPageView {
+        selected: selected
+            .map(|partition| describe_partition(partition, replicas, &names, &node.cluster.live())),
+        node: selected_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
         more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
         kind,
@@ -224,11 +231,12 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
         shares,
         plans: node.ring.plans(),
         ring,
-        may,
+        may_operate,
     }
 }
 
-fn sentence(
+/// Returns the CSS class and the sentence that sum up the health of all partitions.
+fn summarize(
     ring: &RingView,
     HealthCounts { below, lost, .. }: HealthCounts,
     are_all_up: bool,
@@ -239,6 +247,7 @@ fn sentence(
         .iter()
         .filter(|partition| partition.next.is_some())
         .count();
+
     match (below, lost) {
         (_, 1..) => (
             "bad",
@@ -280,8 +289,8 @@ fn sentence(
     }
 }
 
-/// The parts of which a machine is to hold a copy that it does not have yet. Unlike
-/// [`TransferView::partitions`], this counts what the column "Parts" counts.
+/// Counts the partitions of which a machine still has to receive a copy. Unlike
+/// [`TransferView::partitions`], this count is consistent with the column "Parts".
 pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
     let partitions = ring.partitions.iter();
     partitions
@@ -290,67 +299,67 @@ pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
 }
 
 fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
-    // Further down in a list, a node is synced without holding the data of ordinary buckets.
+    // A node further down the list of owners counts as synced without holding the data of ordinary
+    // buckets, so its position must be checked too.
     let has_copy = |list: &ListView| is_among(list, id) && list.synced.contains(&id);
     let target = next.unwrap_or(now);
     is_among(target, id) && !has_copy(target) && !has_copy(now)
 }
 
-impl View {
-    /// Parts of 100 of a machine's data that are there.
+impl RingPageView {
+    /// Returns the percentage of its partitions that the receiving machine already has.
     fn progress(&self, transfer: &TransferView) -> usize {
-        let its = self
-            .ring
-            .nodes
-            .iter()
-            .find(|share| share.id == transfer.to)
-            .map_or(0, |share| share.owns + share.comes);
-        100 - (parts_left(&self.ring, transfer.to) * 100)
-            .checked_div(its)
-            .unwrap_or(0)
-            .min(100)
+        let share = self.ring.nodes.iter().find(|share| share.id == transfer.to);
+        let total = share.map_or(0, |share| share.owns + share.comes);
+
+        let left = parts_left(&self.ring, transfer.to);
+        let left_percent = (left * 100).checked_div(total).unwrap_or(0);
+        100 - left_percent.min(100)
     }
 }
 
-/// Lists only the first `replicas` owners, because no bucket uses the others.
-fn of_partition(
+/// Describes a partition. It lists only the first `replicas` owners, because no bucket uses the
+/// others.
+fn describe_partition(
     partition: &PartitionView,
     replicas: usize,
     names: &BTreeMap<NodeId, String>,
     live: &BTreeSet<NodeId>,
-) -> Chosen {
+) -> SelectedPartition {
     let next = partition.next.as_ref();
-    let now = Vec::from_iter(partition.now.owners.iter().take(replicas));
-    let come = next
+    let current = Vec::from_iter(partition.now.owners.iter().take(replicas));
+    let incoming = next
         .into_iter()
         .flat_map(|next| next.owners.iter().take(replicas))
-        .filter(|owner| !now.contains(owner));
-    let owner = |id: &NodeId, comes: bool| Owner {
+        .filter(|owner| !current.contains(owner));
+
+    let owner = |id: &NodeId, is_incoming: bool| PartitionOwner {
         id: *id,
         name: names
             .get(id)
             .cloned()
             .unwrap_or_else(|| "removed".to_owned()),
         up: live.contains(id),
-        synced: if comes {
+        synced: if is_incoming {
             next.is_some_and(|next| next.synced.contains(id))
         } else {
             partition.now.synced.contains(id)
         },
-        comes,
+        is_incoming,
     };
-    let owners = now
+    let owners = current
         .iter()
         .map(|id| owner(id, false))
-        .chain(come.map(|id| owner(id, true)));
-    Chosen {
+        .chain(incoming.map(|id| owner(id, true)));
+
+    SelectedPartition {
         owners: owners.collect(),
-        health: draw::worst(partition),
+        health: draw::worst_health(partition),
         partition: partition.clone(),
     }
 }
 
-/// How many may be lost, in words.
+/// Describes how many machines and zones the cluster can lose.
 pub fn margins(margins: &Margins) -> String {
     let count = |left: Option<usize>, one: &str, many: &str| match left {
         Some(0) => format!("no {one}"),
@@ -358,6 +367,7 @@ pub fn margins(margins: &Margins) -> String {
         Some(left) => format!("any {left} {many}"),
         None => format!("no {one}: some requests would be refused"),
     };
+
     match (margins.machines, margins.zones) {
         (None, _) => count(None, "machine", "machines"),
         (machines, zones) => {
@@ -370,10 +380,16 @@ pub fn margins(margins: &Margins) -> String {
     }
 }
 
-fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ring, Refused> {
+fn new_page(
+    node: &Node,
+    visit: &Visit,
+    selection: RingSelection,
+    query: &Query,
+) -> Result<RingPage, Refused> {
     let page = Page::live(node, visit, Section::Machines, "Ring");
-    let view = view(node, choice, visit.caller.may(Need::Operate));
-    // Names of buckets are for those who may see them.
+    let view = view(node, selection, visit.caller.may(Need::Operate));
+
+    // Only a visitor who may read data sees the names of buckets.
     let mut buckets: Vec<String> = if visit.caller.may(Need::ReadData) {
         node.control
             .state()
@@ -387,15 +403,16 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     if buckets.len() > BUCKETS_OFFERED {
         buckets.clear();
     }
-    let asked = KeyLookup {
+
+    let lookup = KeyLookup {
         buckets,
         ..KeyLookup::default()
     };
     let what_if = WhatIf::of(node, query)?;
-    Ok(Ring {
+    Ok(RingPage {
         page,
         view,
-        asked,
+        lookup,
         what_if,
         done: "",
     })
@@ -410,27 +427,34 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         ]
         .concat(),
     )?;
-    let mut choice = Choice::of(&query)?;
+    let mut selection = RingSelection::of(&query)?;
     let done = page::done_of(&query, &DONE)?;
-    let asked = ask(&node, &query).await?;
-    if let Some(found) = &asked.found {
-        choice.partition = choice.partition.or(Some(found.partition.0));
+
+    let lookup = locate_key(&node, &query).await?;
+    if let Some(found) = &lookup.found {
+        selection.partition = selection.partition.or(Some(found.partition.0));
     }
-    let blank = blank(&node, &visit, choice, &query)?;
-    let key_url = asked.key_url.filter(|_| visit.caller.may(Need::ReadData));
-    let asked = KeyLookup {
-        buckets: blank.asked.buckets,
-        key_url,
-        ..asked
+
+    let ring_page = new_page(&node, &visit, selection, &query)?;
+    let key_url = if visit.caller.may(Need::ReadData) {
+        lookup.key_url
+    } else {
+        None
     };
-    page::render(&Ring {
-        asked,
+    let lookup = KeyLookup {
+        buckets: ring_page.lookup.buckets,
+        key_url,
+        ..lookup
+    };
+
+    page::render(&RingPage {
+        lookup,
         done,
-        ..blank
+        ..ring_page
     })
 }
 
-async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
+async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     let (Some(bucket), Some(bytes)) = (query.text("bucket")?, query.bytes("key")) else {
         return Ok(KeyLookup::default());
     };
@@ -440,10 +464,10 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
         return Ok(KeyLookup::default());
     }
 
-    let sought = Key::new(bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
+    let parsed_key = Key::new(bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
     let found = node
         .ring
-        .key_location(&bucket, &sought)
+        .key_location(&bucket, &parsed_key)
         .await
         .map_err(|error| {
             if let NodeError::NoSuchBucket { name } = &error {
@@ -452,6 +476,7 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
                 error.into()
             }
         })?;
+
     let key_url = Some(data::key_url(&bucket, "key", bytes));
     Ok(KeyLookup {
         bucket,
@@ -462,56 +487,60 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     })
 }
 
-fn see_ring(done: &str) -> Response {
+fn redirect_to_ring(done: &str) -> Response {
     page::see_other(&format!("{RING}?done={done}"))
 }
 
 pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
     node.ring.stage_plan(&visit.caller).await?;
-    Ok(see_ring("staged"))
+    Ok(redirect_to_ring("staged"))
 }
 
 pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
     node.ring.clear_plan(&visit.caller).await?;
-    Ok(see_ring("cleared"))
+    Ok(redirect_to_ring("cleared"))
 }
 
-/// `POST /ring/commit`: the plan that was shown; what only removed machines had is given up where
-/// that is typed.
+/// `POST /ring/commit`: commits the plan that the page showed. If the user has typed `accept loss`,
+/// data that only removed machines had is given up.
 pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let bad = |_no_number| {
+    let invalid_version = |_no_number| {
         Problem::unprocessable(
             "bad_plan",
             "version is not a plan's number; nothing was changed",
         )
     };
-    let version = form.text("version").parse().map_err(bad)?;
+    let version = form.text("version").parse().map_err(invalid_version)?;
+
     let accept_loss = match form.given("accept") {
         None => BTreeSet::new(),
-        Some(ACCEPT) => node.ring.plans().removed.into_iter().collect(),
+        Some(ACCEPT_LOSS) => node.ring.plans().removed.into_iter().collect(),
         Some(_) => {
-            return Err(form::invalid("accept", format!("type `{ACCEPT}`, or nothing")).into());
+            return Err(
+                form::invalid("accept", format!("type `{ACCEPT_LOSS}`, or nothing")).into(),
+            );
         }
     };
 
     node.ring
         .commit_plan(&visit.caller, version, accept_loss)
         .await?;
-    Ok(see_ring("committed"))
+    Ok(redirect_to_ring("committed"))
 }
 
 pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let lasts = Duration::from_millis(query::ttl_ms("for", form.text("for"))?);
+    let duration = Duration::from_millis(query::ttl_ms("for", form.text("for"))?);
     let reason = form.given("reason").unwrap_or("no reason given").to_owned();
+
     node.handoff
-        .set_pause(&visit.caller, Some((reason, lasts)))
+        .set_pause(&visit.caller, Some((reason, duration)))
         .await?;
-    Ok(see_ring("paused"))
+    Ok(redirect_to_ring("paused"))
 }
 
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
     node.handoff.set_pause(&visit.caller, None).await?;
-    Ok(see_ring("resumed"))
+    Ok(redirect_to_ring("resumed"))
 }
 
 #[cfg(test)]

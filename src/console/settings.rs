@@ -1,4 +1,4 @@
-//! `/settings/…`: who may do what, and what can be set, each on a page of its own.
+//! `/settings/…`: the pages for users, tokens and the cluster's settings.
 
 use crate::form;
 use crate::form::Form;
@@ -20,7 +20,7 @@ pub mod tokens;
 pub mod updates;
 pub mod users;
 
-/// What a scope opens, for people.
+/// Describes what a scope allows.
 pub fn about(scope: &Scope) -> &'static str {
     match scope {
         Scope::DeviceRead => "Read values. For devices.",
@@ -42,7 +42,7 @@ pub fn about(scope: &Scope) -> &'static str {
     }
 }
 
-/// The scopes whose boxes are ticked.
+/// Returns the scopes whose boxes are ticked. Fails if there is none, or if one is unknown.
 pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
     let chosen = form
         .all("scope")

@@ -1,5 +1,5 @@
-//! Numbers, instants and text as people read them: sizes in the unit that fits, instants in UTC
-//! (script turns them into the operator's zone), ages, commands within a sentence.
+//! Formats counts, times and messages for display. Times are rendered in UTC, and the console's
+//! script converts them to the browser's time zone.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -10,13 +10,13 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{count, duration};
 
-/// `1 machine`, `2 machines`.
+/// Formats a count with its noun, as in `1 machine` or `2 machines`.
 pub fn plural(number: impl Borrow<u64>, one: &str, many: &str) -> String {
     let number = *number.borrow();
     format!("{} {}", count(number), if number == 1 { one } else { many })
 }
 
-/// `2026-11-20 15:36:30 UTC` for an RFC 3339 instant of ours.
+/// Formats an RFC 3339 time in UTC as `2026-11-20 15:36:30 UTC`.
 pub fn utc(at: &str) -> String {
     match (at.get(..10), at.get(11..19)) {
         (Some(day), Some(clock)) => format!("{day} {clock} UTC"),
@@ -24,12 +24,12 @@ pub fn utc(at: &str) -> String {
     }
 }
 
-/// `15:36:30` for an RFC 3339 instant of ours, in UTC.
+/// Returns the time of day of an RFC 3339 time, as in `15:36:30`.
 pub fn clock(at: &str) -> &str {
     at.get(11..19).unwrap_or(at)
 }
 
-/// `2 min ago` for an RFC 3339 instant of ours; `in 2 min` where it is still to come.
+/// Formats an RFC 3339 time relative to now, as in `2 min ago` or `in 2 min`.
 pub fn ago(at: &str) -> String {
     match time::parse_rfc3339(at) {
         Some(at_ms) => age(at_ms, WallTime::now().as_millis()),
@@ -37,12 +37,12 @@ pub fn ago(at: &str) -> String {
     }
 }
 
-/// `2 min` for an RFC 3339 instant of ours: how long something has lasted since then.
+/// Formats the duration since an RFC 3339 time, as in `2 min`.
 pub fn lasts(at: &str) -> String {
-    time::parse_rfc3339(at).map_or_else(
-        || at.to_owned(),
-        |at_ms| duration(WallTime::from_millis(at_ms).elapsed().as_secs()),
-    )
+    match time::parse_rfc3339(at) {
+        Some(at_ms) => duration(WallTime::from_millis(at_ms).elapsed().as_secs()),
+        None => at.to_owned(),
+    }
 }
 
 fn age(at_ms: u64, now_ms: u64) -> String {
@@ -55,8 +55,8 @@ fn age(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// The class of a machine's colour. It follows from the number alone, so it stays when other
-/// machines come and go.
+/// Returns the CSS class of a machine's colour. It depends only on the machine's id, so it does not
+/// change when other machines join or leave.
 pub fn colour(machine: impl Borrow<u64>) -> &'static str {
     match machine.borrow() % 7 {
         1 => "m1",
@@ -69,7 +69,7 @@ pub fn colour(machine: impl Borrow<u64>) -> &'static str {
     }
 }
 
-/// A name as one segment of a path or one value of a query.
+/// Percent-encodes a name for use as a path segment or a query value.
 pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
@@ -81,25 +81,28 @@ pub fn sentence(text: &str) -> String {
         .split(' ')
         .next()
         .is_some_and(|word| word.ends_with(':'));
+
     let mut letters = text.chars();
     let first = letters
         .next()
         .map(|first| first.to_uppercase().collect::<String>())
         .unwrap_or_default();
+
     let stop = if text.ends_with(['.', '!', '?']) {
         ""
     } else {
         "."
     };
-    let raised = if is_name {
+    let capitalised = if is_name {
         text.to_owned()
     } else {
         format!("{first}{}", letters.as_str())
     };
-    raised + stop
+    capitalised + stop
 }
 
-/// A sentence whose times, and whose names and commands between `backticks`, are set as such.
+/// Text that is rendered as HTML with its times in `<time>` elements, and with everything between
+/// backticks in `<code>` elements.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prose(String);
 
@@ -111,14 +114,15 @@ impl Prose {
 
 impl fmt::Display for Prose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A lone backtick is one.
+        // A last backtick without a partner is ordinary text.
         let paired = self.0.matches('`').count() / 2 * 2;
-        for (at, part) in self.0.splitn(paired + 1, '`').enumerate() {
+        for (index, part) in self.0.splitn(paired + 1, '`').enumerate() {
             let Ok(escaped) = escape(part, Html);
-            if at % 2 == 1 {
+            if index % 2 == 1 {
                 write!(f, "<code>{escaped}</code>")?;
                 continue;
             }
+
             for word in part.split_inclusive(' ') {
                 let instant = word.trim_end_matches([' ', '.', ',', ';', ':', ')']);
                 let Ok(escaped) = escape(word, Html);
@@ -141,19 +145,19 @@ impl fmt::Display for Prose {
 
 impl HtmlSafe for Prose {}
 
-/// What a notice can say.
+/// Text that a notice can show as HTML.
 pub trait Message {
     fn html(&self) -> String;
 }
 
 impl Message for str {
-    /// Unlike [`Prose`], it leaves names and times alone: a refusal quotes what was typed, and
+    /// Unlike [`Prose`], this does not reformat times, because a refusal quotes what was typed and
     /// shows what to type.
     fn html(&self) -> String {
         let paired = self.matches('`').count() / 2 * 2;
-        let part = |(at, part): (usize, &str)| {
+        let part = |(index, part): (usize, &str)| {
             let Ok(escaped) = escape(part, Html);
-            if at % 2 == 1 {
+            if index % 2 == 1 {
                 format!("<code>{escaped}</code>")
             } else {
                 escaped.to_string()
@@ -181,7 +185,7 @@ impl<T: Message + ?Sized> Message for &T {
     }
 }
 
-/// A message, escaped, with what stands between backticks set as code.
+/// Escapes a message, and puts everything between backticks in `<code>` elements.
 pub fn with_code(message: impl Message) -> Safe<String> {
     Safe(message.html())
 }

@@ -1,5 +1,5 @@
-//! `/sinks`: all sinks with the form for a new one, and one sink with its parked events, its
-//! balance and its form.
+//! `/sinks`: lists all sinks with the form for a new one, and shows one sink with its parked
+//! events, its hourly balance and its form.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +36,9 @@ pub const LIST: &str = "/sinks";
 pub const ONE: &str = "/sinks/{name}";
 pub const ACTION: &str = "/sinks/{name}/{action}";
 
-const PARKED_PAGE: usize = 20;
-/// Buckets with a box in the form. More would make the page heavy, so their names are typed.
+const EVENTS_PER_PAGE: usize = 20;
+/// The most buckets that get a check box in the form. The names of further ones are typed, which
+/// keeps the page small.
 const BUCKETS_OFFERED: usize = 100;
 
 const DONE: &[(&str, &str)] = &[
@@ -58,13 +59,13 @@ const DONE: &[(&str, &str)] = &[
 
 /// What a visitor may do with sinks.
 #[derive(Clone, Copy)]
-struct Rights {
+struct SinkRights {
     operate: bool,
     define: bool,
     read: bool,
 }
 
-impl Rights {
+impl SinkRights {
     fn of(caller: &Caller) -> Self {
         Self {
             operate: caller.may(Need::Operate),
@@ -74,7 +75,7 @@ impl Rights {
     }
 }
 
-fn given(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
@@ -86,12 +87,12 @@ fn can_send(kind: Kind) -> bool {
 }
 
 fn document(form: &Form) -> Document {
-    let text = |field| given(form.text(field)).map(str::to_owned);
+    let text = |field| non_empty(form.text(field)).map(str::to_owned);
     let names = form
         .all("buckets")
         .flat_map(|names| names.split([',', ' ']));
     Document {
-        buckets: names.filter_map(given).map(str::to_owned).collect(),
+        buckets: names.filter_map(non_empty).map(str::to_owned).collect(),
         to: text("to").unwrap_or_default(),
         single: text("single").is_some(),
         keep: text("keep"),
@@ -105,53 +106,53 @@ fn document(form: &Form) -> Document {
 
 #[derive(Template)]
 #[template(path = "sinks/page.html")]
-struct Frame {
+struct SinksPage {
     page: Page,
     done: String,
-    /// Delivered events that a resend could not send.
+    /// The number of delivered events that a resend could not send again.
     gone: u64,
-    /// Shown once, after the cluster has made it.
+    /// The secret that the cluster has just generated for the sink. It is shown only once.
     secret: Option<String>,
-    /// The rendered [`List`] or [`One`].
+    /// The rendered [`SinkList`] or [`SinkPanel`].
     content: String,
-    rights: Rights,
-    /// None on the list.
-    detail: Option<Detail>,
-    /// What the form shows. It never shows the secret.
+    rights: SinkRights,
+    /// `None` on the page that lists all sinks.
+    detail: Option<SinkDetails>,
+    /// The values that the form shows. It never shows the secret.
     fields: Document,
     /// The buckets that a sink can send.
     buckets: Vec<String>,
 }
 
-struct Detail {
+struct SinkDetails {
     sink: SinkView,
     from: String,
     to: String,
-    /// The latest first, or why there are none.
+    /// The hourly balance, the latest hour first, or the reason why it could not be read.
     hours: Result<Vec<HourView>, String>,
-    /// None for a visitor who may not see the data.
+    /// A page of parked events. `None` if there are none, or if the visitor may not see the data.
     parked: Option<Result<Vec<ParkedView>, String>>,
-    /// The oldest ones. None also if nothing waits.
+    /// The oldest waiting events. `None` if there are none, or if the visitor may not see the data.
     waiting: Option<Result<Vec<ParkedView>, String>>,
 }
 
 #[derive(Template)]
 #[template(path = "sinks/list.html")]
-struct List {
+struct SinkList {
     sinks: Vec<SinkView>,
-    rights: Rights,
+    rights: SinkRights,
 }
 
 #[derive(Template)]
 #[template(path = "sinks/one.html")]
-struct One<'a> {
+struct SinkPanel<'a> {
     sink: &'a SinkView,
-    rights: Rights,
+    rights: SinkRights,
     charts: Charts,
 }
 
-impl<'a> One<'a> {
-    async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
+impl<'a> SinkPanel<'a> {
+    async fn of(node: &Node, sink: &'a SinkView, rights: SinkRights) -> Self {
         let charts = Curves::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
         Self {
             sink,
@@ -161,37 +162,39 @@ impl<'a> One<'a> {
     }
 }
 
-impl Detail {
-    /// A part that fails says why, so that the rest of the page still works while machines are
-    /// down.
+impl SinkDetails {
+    /// Loads the details of a sink. A part that cannot be loaded keeps its error, so that the rest
+    /// of the page still works while machines are down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text("from")?.unwrap_or_default();
         let to = query.text("to")?.unwrap_or_default();
-        let why = |problem: Problem| advice::of_problem(&problem);
+        let describe = |problem: Problem| advice::of_problem(&problem);
 
-        let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
+        let (from_ms, to_ms) = span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
         let hours = node.sinks.balance(name, from_ms, to_ms).await;
         let hours = hours
             .map(|hours| hours.into_iter().rev().collect())
-            .map_err(|error| why(error.into()));
+            .map_err(|error| describe(error.into()));
 
         let mut parked = None;
         if sink.parked > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(name, Listing::Parked, query.text("after")?, PARKED_PAGE)
+                .list(name, Listing::Parked, query.text("after")?, EVENTS_PER_PAGE)
                 .await;
-            parked = Some(page.map_err(|error| why(error.into())));
+            parked = Some(page.map_err(|error| describe(error.into())));
         }
+
         let mut waiting = None;
         if sink.waiting > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(name, Listing::Waiting, None, PARKED_PAGE)
+                .list(name, Listing::Waiting, None, EVENTS_PER_PAGE)
                 .await;
-            waiting = Some(page.map_err(|error| why(error.into())));
+            waiting = Some(page.map_err(|error| describe(error.into())));
         }
+
         Ok(Self {
             sink,
             from: from.to_owned(),
@@ -203,26 +206,21 @@ impl Detail {
     }
 }
 
-impl Frame {
+impl SinksPage {
     async fn of(
         node: &Node,
         visit: &Visit,
         name: Option<&str>,
         query: &Query,
     ) -> Result<Self, Problem> {
-        let rights = Rights::of(&visit.caller);
+        let rights = SinkRights::of(&visit.caller);
         let (detail, content) = if let Some(name) = name {
-            let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
-            let content = page::to_html(&One::of(node, &detail.sink, rights).await)?;
+            let detail = Box::pin(SinkDetails::of(node, &visit.caller, name, query)).await?;
+            let content = page::to_html(&SinkPanel::of(node, &detail.sink, rights).await)?;
             (Some(detail), content)
         } else {
-            (
-                None,
-                page::to_html(&List {
-                    sinks: node.sinks.views(rights.define).await,
-                    rights,
-                })?,
-            )
+            let sinks = node.sinks.views(rights.define).await;
+            (None, page::to_html(&SinkList { sinks, rights })?)
         };
 
         let title = name.map_or_else(|| "Sinks".to_owned(), |name| format!("Sink {name}"));
@@ -231,6 +229,7 @@ impl Frame {
             .buckets()
             .into_iter()
             .filter(|(_, bucket)| can_send(bucket.definition.kind));
+
         Ok(Self {
             page: Page::live(node, visit, Section::Data, title),
             done: String::new(),
@@ -247,7 +246,8 @@ impl Frame {
         })
     }
 
-    /// The chosen buckets are always among them, so that saving drops none.
+    /// Returns the buckets that get a check box. They always include the sink's current buckets, so
+    /// that saving the form drops none.
     fn offered(&self) -> BTreeSet<&String> {
         self.buckets
             .iter()
@@ -259,9 +259,9 @@ impl Frame {
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?.to_owned();
-    page::render(&Frame {
+    page::render(&SinksPage {
         done,
-        ..Frame::of(&node, &visit, None, &Query::default()).await?
+        ..SinksPage::of(&node, &visit, None, &Query::default()).await?
     })
 }
 
@@ -272,10 +272,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .map(|events| format!(" {}.", units::count(events)));
     let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
     let gone = query.number("gone")?.unwrap_or_default();
-    page::render(&Frame {
+
+    page::render(&SinksPage {
         done,
         gone,
-        ..Frame::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await?
+        ..SinksPage::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await?
     })
 }
 
@@ -286,6 +287,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     if node.sinks.view(name, false).await.is_ok() {
         return Err(form::name_is_taken("sink", name).into());
     }
+
     Box::pin(define(&node, visit, name, &form, "create")).await
 }
 
@@ -298,27 +300,30 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 
 async fn define(node: &Node, visit: Visit, name: &str, form: &Form, done: &str) -> Answer {
     let url = format!("{LIST}/{name}");
-    let Some(secret) = node
+    let secret = node
         .sinks
         .put(&visit.caller, name, document(form))
         .await?
-        .secret
-    else {
+        .secret;
+    let Some(secret) = secret else {
         return Ok(page::see_other(&format!("{url}?done={done}")));
     };
 
-    let visit = Visit { here: url, ..visit };
-    let frame = Frame {
-        secret: Some(secret),
-        ..Frame::of(node, &visit, Some(name), &Query::default()).await?
+    let visit = Visit {
+        current_url: url,
+        ..visit
     };
-    page::render_at(visit.here, &frame)
+    let sinks_page = SinksPage {
+        secret: Some(secret),
+        ..SinksPage::of(node, &visit, Some(name), &Query::default()).await?
+    };
+    page::render_at(visit.current_url, &sinks_page)
 }
 
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name(&uri, SINK_PARAM)?;
     let action = ACTION_PARAM.extract(&uri)?;
-    let affected = Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await?;
+    let affected = Box::pin(apply_action(&node, &visit.caller, &name, &action, &form)).await?;
     if action == "remove" {
         return Ok(page::see_other(&format!("{LIST}?done=remove")));
     }
@@ -330,7 +335,7 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     )))
 }
 
-async fn carry_out(
+async fn apply_action(
     node: &Node,
     caller: &Caller,
     name: &str,
@@ -340,6 +345,7 @@ async fn carry_out(
     if !["pause", "resume", "retry", "park"].contains(&action) {
         check_data(node, caller, name).await?;
     }
+
     let act = async |action| Ok(node.sinks.act(caller, name, action).await.map(|()| None)?);
     let order = async |order, selection| {
         Ok(Some(
@@ -350,13 +356,14 @@ async fn carry_out(
         "all" => Selection::All,
         id => Selection::Ids(vec![id.to_owned()]),
     };
+
     match action {
         "pause" => act(SinkAction::Pause).await,
         "resume" => act(SinkAction::Resume).await,
         "copy" => act(SinkAction::Copy).await,
         "remove" => {
             act(SinkAction::Remove {
-                accept_loss: given(form.text("accept_loss")).is_some(),
+                accept_loss: non_empty(form.text("accept_loss")).is_some(),
             })
             .await
         }
@@ -372,7 +379,7 @@ async fn carry_out(
         "resend" => {
             let (from_ms, to_ms) = span(
                 Some(form.text("from")),
-                given(form.text("to")),
+                non_empty(form.text("to")),
                 WallTime::now().as_millis(),
             )?;
             order(Order::Resend, Selection::Between { from_ms, to_ms }).await
@@ -385,7 +392,7 @@ async fn carry_out(
     }
 }
 
-/// The icon and the words for the state of a sink.
+/// Returns the icon and the label for the state of a sink.
 fn state(sink: &SinkView) -> (&'static str, &'static str) {
     match sink.state.as_str() {
         "paused" => ("pause", "Paused"),

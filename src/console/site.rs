@@ -33,7 +33,7 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "site/page.html")]
-struct Frame {
+struct SitePage {
     page: Page,
     done: &'static str,
     site: SiteView,
@@ -44,7 +44,7 @@ struct Frame {
     comparison: Option<Comparison>,
 }
 
-impl Frame {
+impl SitePage {
     async fn of(node: &Node, visit: &Visit) -> Self {
         let page = Page::live(node, visit, Section::Machines, "Second site");
         let site = node.site.view().await;
@@ -62,7 +62,8 @@ impl Frame {
     }
 }
 
-fn words(form: &Form, field: &str) -> Vec<String> {
+/// Splits the value of a field at commas and white space.
+fn list_field(form: &Form, field: &str) -> Vec<String> {
     form.text(field)
         .replace(',', " ")
         .split_whitespace()
@@ -71,40 +72,43 @@ fn words(form: &Form, field: &str) -> Vec<String> {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Frame {
+    page::render(&SitePage {
         done: page::done(&uri, DONE)?,
-        ..Frame::of(&node, &visit).await
+        ..SitePage::of(&node, &visit).await
     })
 }
 
 pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let buckets = words(&form, "buckets");
-    let addresses = words(&form, "addresses");
-    let asked = InviteRequest {
+    let buckets = list_field(&form, "buckets");
+    let addresses = list_field(&form, "addresses");
+    let request = InviteRequest {
         buckets,
         addresses,
         direction: Direction::named(form.text("direction")),
         ..Default::default()
     };
+
     let invited = node
         .site
-        .invite(&visit.caller, asked, &node.authority.now())
+        .invite(&visit.caller, request, &node.authority.now())
         .await?;
-    page::render(&Frame {
+
+    page::render(&SitePage {
         invited: Some(invited),
-        ..Frame::of(&node, &visit).await
+        ..SitePage::of(&node, &visit).await
     })
 }
 
 pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let no_line = || form::invalid("line", "paste the whole line of the invite");
-    let (buckets, direction, code) = invite::split_line(form.text("line")).ok_or_else(no_line)?;
+    let invalid_line = || form::invalid("line", "paste the whole line of the invite");
+    let (buckets, direction, code) =
+        invite::split_line(form.text("line")).ok_or_else(invalid_line)?;
     let invite = Secret::new(code.to_owned());
     let request = LinkRequest {
         invite,
         buckets,
         direction,
-        addresses: words(&form, "via"),
+        addresses: list_field(&form, "via"),
         merge: form.given("merge").is_some(),
     };
 
@@ -114,9 +118,9 @@ pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
 
 pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
     let comparison = node.site.compare(&visit.caller).await?;
-    page::render(&Frame {
+    page::render(&SitePage {
         comparison: Some(comparison),
-        ..Frame::of(&node, &visit).await
+        ..SitePage::of(&node, &visit).await
     })
 }
 
@@ -132,7 +136,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     Ok(page::see_other("/site?done=remove"))
 }
 
-/// The icon and the words for the state of a link.
+/// Returns the icon and the label for the state of a link.
 fn state(link: &LinkView) -> (&'static str, &'static str) {
     match link.state.as_str() {
         "failing" => ("bad", "The link fails"),

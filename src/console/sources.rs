@@ -1,4 +1,5 @@
-//! `/sources`: all sources with the form for a new one, and one source with its runs and its form.
+//! `/sources`: lists all sources with the form for a new one, and shows one source with its runs
+//! and its form.
 
 use std::collections::BTreeSet;
 
@@ -66,13 +67,13 @@ const DONE: &[(&str, &str)] = &[
 
 /// What a visitor may do with sources.
 #[derive(Clone, Copy)]
-struct Rights {
+struct SourceRights {
     operate: bool,
     define: bool,
     read: bool,
 }
 
-impl Rights {
+impl SourceRights {
     fn of(caller: &Caller) -> Self {
         Self {
             operate: caller.may(Need::Operate),
@@ -84,62 +85,66 @@ impl Rights {
 
 fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
     let document: Document = FIELDS.edited(form, stored)?;
-    let secret = Some(form.text("secret").trim())
-        .filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
-    Ok(Document {
-        secret: secret.map(|secret| Secret::new(secret.to_owned())),
-        ..document
-    })
+
+    // An empty field keeps the stored secret, unless the box that removes it is ticked.
+    let typed = form.text("secret").trim();
+    let keeps_secret = typed.is_empty() && form.text("no_secret").is_empty();
+    let secret = if keeps_secret {
+        None
+    } else {
+        Some(Secret::new(typed.to_owned()))
+    };
+    Ok(Document { secret, ..document })
 }
 
 #[derive(Template)]
 #[template(path = "sources/page.html")]
-struct Frame {
+struct SourcesPage {
     page: Page,
     done: &'static str,
-    /// The rendered [`List`] or [`One`].
+    /// The rendered [`SourceList`] or [`SourcePanel`].
     content: String,
-    rights: Rights,
-    /// None on the list.
+    rights: SourceRights,
+    /// `None` on the page that lists all sources.
     source: Option<SourceView>,
     fields: Fields,
 }
 
 #[derive(Template)]
 #[template(path = "sources/list.html")]
-struct List {
+struct SourceList {
     sources: Vec<SourceView>,
-    /// The buckets of the sources, as far as their first run has made them.
+    /// The buckets of the sources that exist already. A source creates its bucket in its first run.
     buckets: BTreeSet<String>,
-    rights: Rights,
+    rights: SourceRights,
 }
 
 #[derive(Template)]
 #[template(path = "sources/one.html")]
-struct One {
+struct SourcePanel {
     source: SourceView,
-    /// The first run makes it.
+    /// Whether the source's bucket exists. The first run creates it.
     has_bucket: bool,
-    rights: Rights,
+    rights: SourceRights,
 }
 
-fn exists(node: &Node, bucket: &str) -> bool {
+fn bucket_exists(node: &Node, bucket: &str) -> bool {
     node.control.view().of_any_kind(bucket).is_ok()
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let rights = Rights::of(&visit.caller);
+    let rights = SourceRights::of(&visit.caller);
     let sources = node.sources.views(1, rights.define);
     let buckets = sources
         .iter()
-        .map(|it| it.definition.bucket.clone())
-        .filter(|name| exists(&node, name))
+        .map(|source| source.definition.bucket.clone())
+        .filter(|name| bucket_exists(&node, name))
         .collect();
 
-    let frame = Frame {
+    let sources_page = SourcesPage {
         page: Page::live(&node, &visit, Section::Data, "Sources"),
         done: page::done(&uri, DONE)?,
-        content: page::to_html(&List {
+        content: page::to_html(&SourceList {
             sources,
             buckets,
             rights,
@@ -148,26 +153,26 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         source: None,
         fields: Fields::default(),
     };
-    std::future::ready(page::render(&frame)).await
+    std::future::ready(page::render(&sources_page)).await
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let rights = Rights::of(&visit.caller);
+    let rights = SourceRights::of(&visit.caller);
     let source = node.sources.view(&name, rights.define).await?;
-    let one = One {
-        has_bucket: exists(&node, &source.definition.bucket),
+    let panel = SourcePanel {
+        has_bucket: bucket_exists(&node, &source.definition.bucket),
         source,
         rights,
     };
 
-    page::render(&Frame {
+    page::render(&SourcesPage {
         page: Page::live(&node, &visit, Section::Data, format!("Source {name}")),
         done: page::done(&uri, DONE)?,
-        content: page::to_html(&one)?,
+        content: page::to_html(&panel)?,
         rights,
-        fields: FIELDS.stored(&one.source.definition),
-        source: Some(one.source),
+        fields: FIELDS.stored(&panel.source.definition),
+        source: Some(panel.source),
     })
 }
 
@@ -208,6 +213,7 @@ pub async fn act(
 ) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
+
     match action.as_str() {
         "approve" => {
             node.sources
@@ -229,7 +235,7 @@ pub async fn act(
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }
 
-/// The icon and the words for the state of a source.
+/// Returns the icon and the label for the state of a source.
 fn state(source: &SourceView) -> (&'static str, &'static str) {
     match source.state.as_str() {
         "running" => ("play", "Running"),

@@ -1,4 +1,4 @@
-//! `/support`: a file with all that is known of the cluster, for people who cannot reach it.
+//! `/support`: creates support bundles and sends them to the vendor, who cannot reach the cluster.
 
 use askama::Template;
 use axum::extract::State;
@@ -14,13 +14,13 @@ use ringfort_hub::view::RequestView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
-/// The page, and its button.
+/// The path of the page, and the action that creates a bundle.
 pub const PATH: &str = "/support";
 
-/// Sends one of them.
+/// The action that sends a bundle to the vendor.
 pub const SEND: &str = "/support/send";
 
-/// Answers the hub's request for a bundle.
+/// The action that accepts or declines the hub's request for a bundle.
 pub const DECIDE: &str = "/support/decide";
 
 const DONE: &[(&str, &str)] = &[
@@ -33,7 +33,7 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "bundle/support.html")]
-struct Support {
+struct SupportPage {
     page: Page,
     bundles: Vec<BundleView>,
     history: Vec<Step>,
@@ -41,17 +41,17 @@ struct Support {
     request: Option<RequestView>,
     hub: String,
     may_send: bool,
-    /// None: no way out is set.
+    /// Where bundles are sent, or `None` if no destination is configured.
     destination: Option<Destination>,
-    /// What is wrong with mail.
-    mail: String,
+    /// The current problem with outgoing mail, or empty if there is none.
+    mail_problem: String,
     done: &'static str,
 }
 
-async fn draw(node: &Node, visit: &Visit) -> Support {
+async fn load_page(node: &Node, visit: &Visit) -> SupportPage {
     let (history, hub) = tokio::join!(node.bundles.history(), node.hub.view());
     let page = Page::live(node, visit, Section::Diagnostics, "Support");
-    let mail = node.outbox.trouble().unwrap_or_default();
+    let mail_problem = node.outbox.trouble().unwrap_or_default();
     let may_send = visit.caller.may(Need::Operate);
     let bundles = node
         .bundles
@@ -59,7 +59,8 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
         .iter()
         .map(|bundle| bundle.view_for(&visit.caller))
         .collect();
-    Support {
+
+    SupportPage {
         page,
         bundles,
         history,
@@ -67,28 +68,34 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
         hub: hub.address.unwrap_or_default(),
         may_send,
         destination: node.mailer.bundle_destination(),
-        mail,
+        mail_problem,
         done: "",
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?;
-    let support = draw(&node, &visit).await;
-    // A file whose mail is stuck or refused is not on its way.
-    page::render(&Support {
-        done: if support.mail.is_empty() { done } else { "" },
+    let support = load_page(&node, &visit).await;
+
+    // Do not report success while the mail with the bundle is stuck or refused.
+    page::render(&SupportPage {
+        done: if support.mail_problem.is_empty() {
+            done
+        } else {
+            ""
+        },
         ..support
     })
 }
 
-/// `POST /support`: makes one.
-pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+/// `POST /support`: creates a bundle.
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let is_ticked = |name: &str| !form.text(name).is_empty();
     let options = BundleOptions {
         small: is_ticked("small"),
         hide_names: is_ticked("hide_names"),
     };
+
     node.bundles.make(&visit.caller, options).await?;
     Ok(page::see_other(PATH))
 }

@@ -1,4 +1,5 @@
-//! `/tasks`: all tasks and programs, one task with its ledger, and the form that defines a task.
+//! `/tasks`: lists all tasks and programs, shows one task with its ledger, and has the form that
+//! defines a task.
 
 use crate::form;
 use askama::Template;
@@ -24,8 +25,7 @@ pub const LIST: &str = "/tasks";
 pub const ONE: &str = "/tasks/{name}";
 pub const ACTION: &str = "/tasks/{name}/{action}";
 
-/// Rows of the ledger on a page.
-const ROWS: usize = 25;
+const LEDGER_ROWS_PER_PAGE: usize = 25;
 
 const FIELDS: Names = Names {
     texts: &[
@@ -50,36 +50,36 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "tasks/page.html")]
-struct Frame {
+struct TasksPage {
     page: Page,
     done: &'static str,
-    /// The rendered [`List`] or [`One`].
+    /// The rendered [`TaskList`] or [`TaskPanel`].
     content: String,
-    /// None on the list.
+    /// `None` on the page that lists all tasks.
     task: Option<TaskView>,
-    /// A source defines this task.
+    /// Whether the task belongs to a source, and so is edited on the source's page.
     is_source: bool,
     fields: Fields,
 }
 
 #[derive(Template)]
 #[template(path = "tasks/list.html")]
-struct List {
+struct TaskList {
     tasks: Vec<TaskView>,
-    /// None while the cluster has no leader to ask.
+    /// `None` if the programs cannot be listed, as while the cluster has no leader.
     programs: Option<Vec<ProgramView>>,
     may_operate: bool,
 }
 
 #[derive(Template)]
 #[template(path = "tasks/one.html")]
-struct One {
+struct TaskPanel {
     task: TaskView,
     ledger: RunsView,
     may_operate: bool,
 }
 
-impl Frame {
+impl TasksPage {
     fn has_form(&self) -> bool {
         !self.is_source
             && self
@@ -91,13 +91,13 @@ impl Frame {
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let may_operate = visit.caller.may(Need::Operate);
-    let list = List {
+    let list = TaskList {
         programs: node.tasks.programs().await.ok(),
         tasks: node.tasks.views(may_operate),
         may_operate,
     };
 
-    page::render(&Frame {
+    page::render(&TasksPage {
         page: Page::live(&node, &visit, Section::App, "Tasks"),
         done: page::done(&uri, DONE)?,
         content: page::to_html(&list)?,
@@ -111,27 +111,27 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = TASK_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["before", "done"])?;
     let may_operate = visit.caller.may(Need::Operate);
-    let one = One {
+    let panel = TaskPanel {
         task: node.tasks.view(&name, may_operate).await?,
         ledger: node
             .tasks
             .runs(
                 &name,
                 query.text("before")?,
-                ROWS,
+                LEDGER_ROWS_PER_PAGE,
                 visit.caller.may(Need::Data),
             )
             .await?,
         may_operate,
     };
 
-    page::render(&Frame {
+    page::render(&TasksPage {
         page: Page::live(&node, &visit, Section::App, format!("Task {name}")),
         done: page::done_of(&query, DONE)?,
-        content: page::to_html(&one)?,
+        content: page::to_html(&panel)?,
         is_source: node.control.state().source(&name).is_ok(),
-        fields: FIELDS.stored(&one.task.definition),
-        task: Some(one.task),
+        fields: FIELDS.stored(&panel.task.definition),
+        task: Some(panel.task),
     })
 }
 
@@ -161,6 +161,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = TASK_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
+
     if action == "remove" {
         node.tasks
             .act(&visit.caller, &name, TaskAction::Remove)
@@ -173,7 +174,7 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }
 
-/// The icon and the words for the state of a task.
+/// Returns the icon and the label for the state of a task.
 fn state(task: &TaskView) -> (&'static str, &'static str) {
     match task.state.as_str() {
         "running" => ("play", "Running"),

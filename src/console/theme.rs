@@ -1,5 +1,5 @@
-//! `/theme`: keeps the choice in a cookie, so that the server draws the right page at once, with
-//! and without script.
+//! `/theme`: stores the chosen theme in a cookie, so that the server renders each page in that
+//! theme, with or without JavaScript.
 
 use axum::http::{HeaderValue, header};
 
@@ -9,17 +9,18 @@ use crate::page::{Answer, THEME_COOKIE, Theme};
 use ringfort_http::problem::Problem;
 
 pub async fn choose(form: Form) -> Answer {
-    std::future::ready(chosen(&form)).await
+    std::future::ready(save_choice(&form)).await
 }
 
-/// Keeps what a form chooses.
-pub fn chosen(form: &Form) -> Answer {
+/// Sets the cookie for the theme in `form`, and redirects to the page that the form was on.
+pub fn save_choice(form: &Form) -> Answer {
     let theme = Theme::parse(form.text("theme")).ok_or_else(|| {
         Problem::unprocessable(
             "out_of_range",
             "theme: choose auto, light or dark; nothing was changed",
         )
     })?;
+
     let mut response = page::see_other(page::local_path(form.text("next")));
     let cookie = format!(
         "{THEME_COOKIE}={}; Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax",

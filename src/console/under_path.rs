@@ -1,6 +1,5 @@
-//! The console behind a proxy that serves it under a path such as `/store/`, and says so in
-//! `X-Forwarded-Prefix`: addresses in pages, in their live parts and in redirects begin with that
-//! path.
+//! Supports a proxy that serves the console under a path such as `/store/`, and sends that path in
+//! `X-Forwarded-Prefix`. The prefix is added to the URLs in pages, live updates and redirects.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -11,44 +10,46 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 
-const HEADER: &str = "x-forwarded-prefix";
+const PREFIX_HEADER: &str = "x-forwarded-prefix";
 
-/// Passes a request on, and leads the addresses of its answer back to the proxy.
+/// Middleware that adds the proxy's prefix to the URLs in a response.
 pub async fn add_prefix(request: Request, next: Next) -> Response {
     let prefix = prefix_of(request.headers());
     let response = next.run(request).await;
     let Some(prefix) = prefix else {
         return response;
     };
+
     let (mut parts, body) = response.into_parts();
     if let Some(location) = parts
         .headers
         .get(header::LOCATION)
-        .and_then(|to| under(&prefix, to))
+        .and_then(|to| prefix_location(&prefix, to))
     {
         parts.headers.insert(header::LOCATION, location);
     }
+
     let media_type = parts
         .headers
         .get(header::CONTENT_TYPE)
         .map_or(&b""[..], HeaderValue::as_bytes);
-    if ![&b"text/html"[..], b"text/event-stream"]
-        .iter()
-        .any(|text| media_type.starts_with(text))
-    {
+    let has_html =
+        media_type.starts_with(b"text/html") || media_type.starts_with(b"text/event-stream");
+    if !has_html {
         return Response::from_parts(parts, body);
     }
+
     parts.headers.remove(header::CONTENT_LENGTH);
-    let body = body.map_frame(move |frame| frame.map_data(|data| in_text(&prefix, &data)));
+    let body = body.map_frame(move |frame| frame.map_data(|data| prefix_urls(&prefix, &data)));
     Response::from_parts(parts, Body::new(body))
 }
 
 pub(crate) fn prefix_of(headers: &HeaderMap) -> Option<String> {
-    headers.get(HEADER).and_then(prefix)
+    headers.get(PREFIX_HEADER).and_then(parse_prefix)
 }
 
-/// `/store` of a header that has nothing else than a path in it.
-fn prefix(value: &HeaderValue) -> Option<String> {
+/// Parses the header as a prefix such as `/store`. Returns `None` unless it is a plain path.
+fn parse_prefix(value: &HeaderValue) -> Option<String> {
     let path = value.to_str().ok()?.trim_end_matches('/');
     let is_plain = path
         .bytes()
@@ -56,8 +57,9 @@ fn prefix(value: &HeaderValue) -> Option<String> {
     (path.starts_with('/') && !path.contains("//") && is_plain).then(|| path.to_owned())
 }
 
-/// A page that is come back to after a form has the path already.
-fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
+/// Adds the prefix to the target of a redirect. Returns `None` if the target is not a local path,
+/// or has the prefix already, as the return address of a form does.
+fn prefix_location(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
     let to = to
         .to_str()
         .ok()
@@ -65,9 +67,9 @@ fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{prefix}{to}").into_bytes()).ok()
 }
 
-/// Prefixes the addresses in tags. Text and the values of fields are the user's data, which a form
-/// would save altered.
-fn in_text(prefix: &str, data: &Bytes) -> Bytes {
+/// Adds the prefix to the URLs in the attributes of tags. Text and the values of fields stay
+/// unchanged, because they are the user's data, which a form would otherwise save altered.
+fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
     let text = String::from_utf8_lossy(data);
@@ -76,7 +78,7 @@ fn in_text(prefix: &str, data: &Bytes) -> Bytes {
     for piece in text.split_inclusive("=\"/") {
         html.push_str(piece);
         offset += piece.len();
-        // Templates escape angle brackets everywhere else.
+        // An angle bracket always opens or closes a tag, because templates escape all others.
         if let Some(bracket) = piece.rmatches(['<', '>']).next() {
             is_in_tag = bracket == "<";
         }
@@ -87,6 +89,7 @@ fn in_text(prefix: &str, data: &Bytes) -> Bytes {
         let is_data = [" value", " placeholder"]
             .iter()
             .any(|name| before.ends_with(name));
+
         // After a refusal, the form has the address that the browser has sent, with the prefix.
         let rest = text.get(offset..).unwrap_or_default();
         let has_prefix = rest
@@ -104,19 +107,22 @@ fn in_text(prefix: &str, data: &Bytes) -> Bytes {
 mod tests {
     use axum::http::HeaderValue;
 
-    use super::{in_text, prefix, under};
+    use super::{parse_prefix, prefix_location, prefix_urls};
 
     #[test]
     fn a_return_address_that_was_submitted_gets_no_second_prefix() {
         let field = |path: &str| format!("<input name=\"next\" value=\"{path}\">");
         for path in ["/data", "/store/data"] {
-            assert_eq!(in_text("/store", &field(path).into()), field("/store/data"));
+            assert_eq!(
+                prefix_urls("/store", &field(path).into()),
+                field("/store/data")
+            );
         }
     }
 
     #[test]
     fn only_a_path_is_put_before_addresses_and_only_once() {
-        let of = |text: &'static str| prefix(&HeaderValue::from_static(text));
+        let of = |text: &'static str| parse_prefix(&HeaderValue::from_static(text));
         assert_eq!(
             (of("/store/").as_deref(), of("/a/b").as_deref()),
             (Some("/store"), Some("/a/b"))
@@ -131,14 +137,14 @@ mod tests {
         ] {
             assert_eq!(of(bad), None, "{bad}");
         }
-        let to = |text: &'static str| under("/store", &HeaderValue::from_static(text));
+        let to = |text: &'static str| prefix_location("/store", &HeaderValue::from_static(text));
         assert_eq!(to("/data"), Some(HeaderValue::from_static("/store/data")));
         assert_eq!(
             (to("/store/data"), to("https://elsewhere.example/")),
             (None, None)
         );
         assert_eq!(
-            in_text("/s", &"<a href=\"/\">a=/b</a>".into()),
+            prefix_urls("/s", &"<a href=\"/\">a=/b</a>".into()),
             "<a href=\"/s/\">a=/b</a>"
         );
     }

@@ -1,5 +1,5 @@
-//! Reads a form with a file (`multipart/form-data`, RFC 7578). It holds the small fields before the
-//! file, and passes the file on piece by piece.
+//! Reads a form with a file (`multipart/form-data`, RFC 7578). It buffers the small fields before
+//! the file, and streams the file in chunks.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,15 +24,15 @@ use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::worker;
 
-/// Bytes before the file. The largest field is a private key in PEM.
+/// Limits the bytes that precede the file. The largest field is a private key in PEM.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// Pieces of the file that wait for the import.
-const PIECES_AHEAD: usize = 4;
+/// The number of chunks of the file that are buffered for its reader.
+const CHUNKS_BUFFERED_MAX: usize = 4;
 const ENDS_EARLY: &str = "the upload ends too early";
 
-/// A form with a file, as it comes in.
+/// A form with a file that is still being received.
 pub struct Upload {
-    feed: Feed,
+    feed: ParserFeed,
     form: Multipart<'static>,
     file: Option<Field<'static>>,
 }
@@ -40,7 +40,7 @@ pub struct Upload {
 /// Carries an upload from the middleware to its handler. The extensions of a request must be
 /// `Clone`.
 #[derive(Clone)]
-struct Received(Arc<Mutex<Option<Upload>>>);
+struct ReceivedUpload(Arc<Mutex<Option<Upload>>>);
 
 impl FromRequestParts<Node> for Upload {
     type Rejection = Refused;
@@ -49,7 +49,7 @@ impl FromRequestParts<Node> for Upload {
         let upload = parts
             .extensions
             .get()
-            .and_then(|Received(upload)| upload.lock().take());
+            .and_then(|ReceivedUpload(upload)| upload.lock().take());
         std::future::ready(upload.ok_or_else(|| not_an_upload().into())).await
     }
 }
@@ -63,40 +63,44 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
     multer::parse_boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
-/// Gives the parser a piece only when it cannot go on. Otherwise it would buffer all that arrives,
-/// without a limit.
-struct Feed {
-    pieces: Pieces,
-    /// The parser takes it from here. `Some(None)` is the end of the body.
+/// Passes a chunk of the body to the parser only when the parser cannot proceed without it.
+/// Otherwise the parser would buffer everything that arrives, without a limit.
+struct ParserFeed {
+    chunks: Pieces,
+    /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
     next: Arc<Mutex<Option<Option<Bytes>>>>,
-    /// How many more bytes the parser may ask for.
+    /// How many more bytes the parser may consume.
     bytes_left: usize,
 }
 
-impl Feed {
+impl ParserFeed {
+    /// Drives one step of the parser to its end, feeding it a chunk whenever it is pending.
     async fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
         let mut step = pin!(step);
         loop {
-            if let Some(done) = step.as_mut().now_or_never() {
-                return done
-                    .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, explain(&error)));
+            if let Some(result) = step.as_mut().now_or_never() {
+                return result.map_err(|error| {
+                    io::Error::new(io::ErrorKind::InvalidData, describe_error(&error))
+                });
             }
+
             if self.bytes_left == 0 {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a field of the upload is too long",
                 ));
             }
-            let piece = self.pieces.recv().await.transpose()?;
+
+            let chunk = self.chunks.recv().await.transpose()?;
             self.bytes_left = self
                 .bytes_left
-                .saturating_sub(piece.as_ref().map_or(0, Bytes::len));
-            *self.next.lock() = Some(piece);
+                .saturating_sub(chunk.as_ref().map_or(0, Bytes::len));
+            *self.next.lock() = Some(chunk);
         }
     }
 }
 
-fn explain(error: &multer::Error) -> String {
+fn describe_error(error: &multer::Error) -> String {
     use multer::Error::{IncompleteFieldData, IncompleteHeaders, IncompleteStream};
     if matches!(
         error,
@@ -108,23 +112,26 @@ fn explain(error: &multer::Error) -> String {
 }
 
 impl Upload {
+    /// Whether the headers declare a multipart body with a boundary.
     pub fn is_announced(headers: &HeaderMap) -> bool {
         boundary(headers).is_some()
     }
 
-    /// Reads nothing yet.
-    pub fn begin(headers: &HeaderMap, pieces: Pieces) -> Result<Self, Problem> {
+    /// Prepares to read an upload, without reading from the body yet.
+    pub fn begin(headers: &HeaderMap, chunks: Pieces) -> Result<Self, Problem> {
         let boundary = boundary(headers).ok_or_else(not_an_upload)?;
-        let feed = Feed {
-            pieces,
+        let feed = ParserFeed {
+            chunks,
             next: Arc::default(),
             bytes_left: HEAD_BYTES_MAX,
         };
+
         let next = Arc::clone(&feed.next);
         let body = stream::poll_fn(move |_| match next.lock().take() {
-            Some(piece) => Poll::Ready(piece.map(Ok::<_, Infallible>)),
+            Some(chunk) => Poll::Ready(chunk.map(Ok::<_, Infallible>)),
             None => Poll::Pending,
         });
+
         Ok(Self {
             feed,
             form: Multipart::new(body, boundary),
@@ -134,7 +141,7 @@ impl Upload {
 
     /// Reads the fields up to the file's first byte.
     pub async fn fields(&mut self) -> Result<Form, Problem> {
-        let refused = |error: io::Error| {
+        let to_problem = |error: io::Error| {
             let code = if error.kind() == io::ErrorKind::InvalidData {
                 "bad_upload"
             } else {
@@ -142,31 +149,34 @@ impl Upload {
             };
             Problem::bad_request(code, format!("{error}; nothing was changed"))
         };
+
         let mut fields = Vec::new();
         while let Some(field) = self
             .feed
             .run(self.form.next_field())
             .await
-            .map_err(refused)?
+            .map_err(to_problem)?
         {
             let name = field.name().unwrap_or_default().to_owned();
             if name == "file" {
                 self.file = Some(field);
                 break;
             }
-            let value = self.feed.run(field.bytes()).await.map_err(refused)?;
+
+            let value = self.feed.run(field.bytes()).await.map_err(to_problem)?;
             fields.push((name, String::from_utf8_lossy(&value).into_owned()));
         }
         Ok(Form::from_iter(fields))
     }
 
-    pub(crate) fn leave_in(self, parts: &mut Parts) {
+    /// Stores the upload in the request, from which its handler extracts it.
+    pub(crate) fn store_in(self, parts: &mut Parts) {
         parts
             .extensions
-            .insert(Received(Arc::new(Mutex::new(Some(self)))));
+            .insert(ReceivedUpload(Arc::new(Mutex::new(Some(self)))));
     }
 
-    /// The name that the browser gives the file; empty if none was chosen.
+    /// Returns the file name that the browser sent, or an empty string if no file was chosen.
     pub fn file_name(&self) -> &str {
         self.file
             .as_ref()
@@ -174,7 +184,8 @@ impl Upload {
             .unwrap_or_default()
     }
 
-    /// The type that the browser gives the file.
+    /// Returns the media type that the browser sent, or `application/octet-stream` if it is missing
+    /// or invalid.
     pub fn content_type(&self) -> String {
         let given = self
             .file
@@ -187,28 +198,26 @@ impl Upload {
             .to_owned()
     }
 
-    /// The file's bytes. A form without a file gives an error.
+    /// Streams the file's bytes. If the form has no file, the stream yields an error.
     pub fn file(mut self) -> Pieces {
-        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (sender, chunks) = mpsc::channel(CHUNKS_BUFFERED_MAX);
         self.feed.bytes_left = usize::MAX;
-        worker::feed("import-upload", to.clone(), async move {
+
+        worker::feed("import-upload", sender.clone(), async move {
             let Some(mut file) = self.file else {
-                return drop(
-                    to.send(Err(io::Error::new(
-                        io::ErrorKind::UnexpectedEof,
-                        ENDS_EARLY,
-                    )))
-                    .await,
-                );
+                let error = io::Error::new(io::ErrorKind::UnexpectedEof, ENDS_EARLY);
+                drop(sender.send(Err(error)).await);
+                return;
             };
-            while let Some(piece) = self.feed.run(file.chunk()).await.transpose() {
-                let is_broken = piece.is_err();
-                if to.send(piece).await.is_err() || is_broken {
+
+            while let Some(chunk) = self.feed.run(file.chunk()).await.transpose() {
+                let is_broken = chunk.is_err();
+                if sender.send(chunk).await.is_err() || is_broken {
                     return;
                 }
             }
         });
-        pieces
+        chunks
     }
 }
 
@@ -224,29 +233,32 @@ mod tests {
     /// Sends a body in pieces of this many bytes.
     async fn upload(
         body: &[u8],
-        piece_bytes: usize,
+        chunk_bytes: usize,
     ) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
-        let (to, pieces) = mpsc::channel(body.len() + 1);
-        for piece in body.chunks(piece_bytes) {
-            to.send(Ok(Bytes::copy_from_slice(piece))).await.unwrap();
+        let (sender, chunks) = mpsc::channel(body.len() + 1);
+        for chunk in body.chunks(chunk_bytes) {
+            sender
+                .send(Ok(Bytes::copy_from_slice(chunk)))
+                .await
+                .unwrap();
         }
-        drop(to);
+        drop(sender);
         let mut headers = HeaderMap::new();
         headers.insert(
             "content-type",
             HeaderValue::from_static("multipart/form-data; boundary=XyZ"),
         );
-        let mut upload = Upload::begin(&headers, pieces).unwrap();
+        let mut upload = Upload::begin(&headers, chunks).unwrap();
         let fields = upload
             .fields()
             .await
             .map(|fields| (fields, upload.file_name().to_owned()));
         let mut file = Vec::new();
         let mut broken = false;
-        let mut pieces = upload.file();
-        while let Some(piece) = pieces.recv().await {
-            match piece {
-                Ok(piece) => file.extend_from_slice(&piece),
+        let mut chunks = upload.file();
+        while let Some(chunk) = chunks.recv().await {
+            match chunk {
+                Ok(chunk) => file.extend_from_slice(&chunk),
                 Err(_) => broken = true,
             }
         }
@@ -259,14 +271,14 @@ mod tests {
         let head = "--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nicao\r\n--XyZ\r\n\
                     Content-Disposition: form-data; name=\"file\"; filename=\"a.csv\"\r\nContent-Type: text/csv\r\n\r\n";
         let body = [head.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
-        for piece_bytes in [1, 2, 3, 7, 64, 4096] {
-            let (fields, received, broken) = upload(&body, piece_bytes).await;
+        for chunk_bytes in [1, 2, 3, 7, 64, 4096] {
+            let (fields, received, broken) = upload(&body, chunk_bytes).await;
             let (fields, file_name) = fields.unwrap();
             assert_eq!((fields.text("key"), file_name.as_str()), ("icao", "a.csv"));
             assert_eq!(
                 (received.as_slice(), broken),
                 (&file[..], false),
-                "{piece_bytes}"
+                "{chunk_bytes}"
             );
         }
         let (_, received, broken) = upload(&body[..body.len() - 6], 5).await;

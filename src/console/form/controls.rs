@@ -28,7 +28,7 @@ pub enum ControlKind {
     /// A password, or a field with `data-secret`. It never goes back to the browser.
     Secret,
     File,
-    /// Tells this form from others with the same action.
+    /// A hidden field. Its value distinguishes this form from others with the same action.
     Hidden,
     /// A hidden field with `data-version`. It may differ each time that the same form is rendered.
     Version,
@@ -56,7 +56,8 @@ impl PageForm {
         document.all("form").into_iter().map(parse).collect()
     }
 
-    /// The form that sends such a request. A `GET` form is found by the path of `url`.
+    /// Finds the form that most likely sent a request with these fields. For a `GET` form, `url` is
+    /// the path without the query.
     pub fn find(
         document: &Document<'_>,
         method: &str,
@@ -68,13 +69,15 @@ impl PageForm {
             form.has_target(document, method, url) && !form.contradicts(document, submitted)
         });
         forms.retain(|form| form.has_most_fields_of(submitted));
+
+        // `max_by_key` returns the last of equal scores, so reverse to prefer the first form.
         forms
             .into_iter()
             .rev()
-            .max_by_key(|form| form.likeness(submitted))
+            .max_by_key(|form| form.match_score(submitted))
     }
 
-    /// The values under one name, in the order of the page.
+    /// Returns the values of all controls with this name, in the order of the page.
     pub fn values(&self, document: &Document<'_>, name: &str) -> Vec<String> {
         let controls = self.controls.iter().filter(|control| control.name == name);
         controls
@@ -88,33 +91,37 @@ impl PageForm {
             .descendants(self.element)
             .into_iter()
             .map(|id| &document[id]);
+
         buttons.chain([form]).any(|element| {
-            let its_method = element
+            let form_method = element
                 .get("formmethod")
                 .or(form.get("method"))
                 .unwrap_or("get".into());
             let action = element.get("formaction").or(form.get("action"));
-            its_method.eq_ignore_ascii_case(method)
-                && action.is_none_or(|it| it.split('#').next() == Some(url))
+            form_method.eq_ignore_ascii_case(method)
+                && action.is_none_or(|action| action.split('#').next() == Some(url))
         })
     }
 
     /// Whether the request has a value that no hidden field or button of that name offers.
     fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
-        let mut fixed = self
+        let mut fixed_controls = self
             .controls
             .iter()
-            .filter(|it| matches!(it.kind, ControlKind::Hidden | ControlKind::Button));
-        fixed.any(|control| {
+            .filter(|control| matches!(control.kind, ControlKind::Hidden | ControlKind::Button));
+
+        fixed_controls.any(|control| {
             let offered = self.values(document, &control.name);
-            submitted
-                .all(&control.name)
-                .any(|value| !offered.iter().any(|it| super::is_same_text(value, it)))
+            submitted.all(&control.name).any(|value| {
+                !offered
+                    .iter()
+                    .any(|offered| super::is_same_text(value, offered))
+            })
         })
     }
 
-    /// An optional field, such as the box that removes a secret, may have left the form since it
-    /// was shown.
+    /// Whether the form has more than half of the submitted fields. It need not have all, because
+    /// an optional field, such as the box that removes a secret, may have gone since it was shown.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
         let names: BTreeSet<_> = submitted
             .names()
@@ -124,12 +131,13 @@ impl PageForm {
             .iter()
             .filter(|name| self.controls.iter().all(|control| control.name != **name))
             .count();
+
         missing == 0 || 2 * missing < names.len()
     }
 
-    /// Counts the submitted fields that this form has, less its fields that a browser would have
-    /// submitted too.
-    fn likeness(&self, submitted: &Form) -> i32 {
+    /// Scores how well the form matches a submission. Each control that was submitted adds one.
+    /// Each missing control that a browser would always submit subtracts one.
+    fn match_score(&self, submitted: &Form) -> i32 {
         let score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,
             ControlKind::Hidden | ControlKind::Line | ControlKind::Area | ControlKind::Select => -1,
@@ -170,10 +178,11 @@ impl Control {
         })
     }
 
-    /// What a browser submits if the control is left alone.
+    /// Returns the value that a browser submits if the user does not change the control.
     fn value(&self, document: &Document<'_>) -> Option<String> {
         let element = &document[self.element];
         let value = element.get("value").unwrap_or_default();
+
         match self.kind {
             ControlKind::Hidden | ControlKind::Version | ControlKind::Button => {
                 Some(value.into_owned())
@@ -184,17 +193,17 @@ impl Control {
                 .then(|| toggle_value(document, self.element)),
             ControlKind::Secret | ControlKind::File => None,
             ControlKind::Area => {
-                // A parser drops one line end after the start tag.
+                // An HTML parser drops one line end after the start tag of a text area.
                 let text = document.text(self.element);
                 Some(text.strip_prefix('\n').unwrap_or(&text).to_owned())
             }
             ControlKind::Select => {
                 let options = document.descendants(self.element);
-                let chosen = options
+                let selected = options
                     .iter()
                     .find(|id| document[**id].has("selected"))
                     .or(options.first())?;
-                Some(option_value(document, *chosen))
+                Some(option_value(document, *selected))
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has
-//! the reason beside the field that caused it.
+//! Shows a refusal on the page of its form. The form is expanded and filled with the submitted
+//! values, and the reason appears beside the field that caused it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use ringfort_http::problem::Problem;
 /// The id of the element that holds the reason.
 const REFUSAL_ID: &str = "refusal";
 
-/// Without a form, as after a stale link or button, the reason stands at the top of the page.
+/// Edits `document` to show `problem` at `form`. Without a form, as after a stale link or button,
+/// the reason appears at the top of the page.
 pub fn show_refusal(
     document: &mut Document<'_>,
     form: Option<&PageForm>,
@@ -27,33 +28,36 @@ pub fn show_refusal(
 
     let Some(form) = form else {
         if let Some(main) = document.all("main").first() {
-            document.prepend(*main, reason(problem, " autofocus"));
+            document.prepend(*main, reason_html(problem, " autofocus"));
         }
         return;
     };
 
     refill(document, form, submitted, problem);
-    for id in [
+
+    // Expand every collapsed section around and inside the form.
+    let related = [
         document.ancestors(form.element),
         document.descendants(form.element),
     ]
-    .concat()
-    {
+    .concat();
+    for id in related {
         if document[id].name == "details" {
             document[id].toggle("open", true);
         }
     }
 
+    let has_input = form
+        .controls
+        .iter()
+        .any(|control| control.kind.is_visible());
     match blamed_control(form, problem) {
-        Some(control) => mark(document, form, control.element, problem),
-        None if form
-            .controls
-            .iter()
-            .any(|control| control.kind.is_visible()) =>
-        {
-            document.prepend(form.element, reason(problem, " autofocus"));
+        Some(control) => mark_invalid(document, form, control.element, problem),
+        None if has_input => {
+            document.prepend(form.element, reason_html(problem, " autofocus"));
         }
-        // A lone button may stand in a table's cell or a heading.
+        // A form with only a button may be inside a table cell or a heading, so the reason goes to
+        // the top of the page.
         None => show_refusal(document, None, submitted, problem),
     }
 }
@@ -72,23 +76,25 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
         let typed = submitted.all(name).nth(*position);
         *position += 1;
 
-        // The page has the stored value, which may be somebody's newer one.
+        // An untouched field keeps the stored value, which somebody else may have changed
+        // meanwhile.
         if stale::is_untouched(submitted, name) {
             continue;
         }
+
         match (kind, typed) {
             (ControlKind::Toggle, _) => {
                 let value = toggle_value(document, *id);
-                document[*id].toggle("checked", submitted.all(name).any(|it| it == value));
+                document[*id].toggle("checked", submitted.all(name).any(|sent| sent == value));
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
             // The user has now seen the conflict, so the next submission builds on the page's
             // version.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
-            (ControlKind::Secret, Some(_)) => ask_again(&mut document[*id], name, problem),
+            (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
             (ControlKind::Line, Some(typed)) if has_password(typed) => {
-                ask_again(&mut document[*id], name, problem);
+                clear_secret(&mut document[*id], name, problem);
             }
             // A private key that was pasted by mistake is a secret too.
             (_, Some(typed))
@@ -120,31 +126,33 @@ fn has_password(typed: &str) -> bool {
 }
 
 /// Empties a control that held a secret.
-fn ask_again(control: &mut Element, name: &str, problem: &Problem) {
-    // Otherwise the corrected form would be saved without it. If it may be at fault, leaving it out
-    // may be the remedy.
-    let is_innocent = problem.field.as_deref().is_some_and(|field| field != name);
-    if is_innocent {
+fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
+    // Require the secret again, or the corrected form would be saved without it. But if the secret
+    // may have caused the refusal, the user must be able to leave it out.
+    let blames_other_field = problem.field.as_deref().is_some_and(|field| field != name);
+    if blames_other_field {
         control.toggle("required", true);
     }
+
     control.remove("value");
     control.set("placeholder", "Enter it again");
 }
 
-/// The control that the problem names. Invalid input without a name is that of a form's last file,
-/// or of its only field.
+/// Finds the control that caused the problem. If the problem is invalid input and names no field,
+/// this is the form's only visible control, or else its last file input.
 fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible: Vec<_> = form
         .controls
         .iter()
         .filter(|control| control.kind.is_visible())
         .collect();
+
     let named = problem
         .field
         .as_deref()
         .or_else(|| advice::field(&problem.detail))
         .and_then(|field| {
-            // A list, such as `scopes`, is a box for each `scope`.
+            // A list such as `scopes` has one check box named `scope` for each item.
             visible.iter().find(|control| {
                 field == control.name || field.strip_suffix('s') == Some(&control.name)
             })
@@ -165,7 +173,13 @@ fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Contr
     }
 }
 
-fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, problem: &Problem) {
+/// Marks a control as invalid, gives it the focus, and inserts the reason beside it.
+fn mark_invalid(
+    document: &mut Document<'_>,
+    form: &PageForm,
+    control: ElementId,
+    problem: &Problem,
+) {
     let hints = document[control]
         .get("aria-describedby")
         .unwrap_or_default()
@@ -184,15 +198,16 @@ fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, proble
     let group =
         within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
     match group {
-        // The focus is on the first of its controls, and the last one may be below the screen.
+        // Put the reason before a fieldset's controls, because the first one has the focus and the
+        // last one may be off the screen.
         Some(group) if document[group].name == "fieldset" => {
-            document.prepend(group, reason(problem, ""))
+            document.prepend(group, reason_html(problem, ""))
         }
-        _ => document.append(group.unwrap_or(form.element), reason(problem, "")),
+        _ => document.append(group.unwrap_or(form.element), reason_html(problem, "")),
     }
 }
 
-fn reason(problem: &Problem, attributes: &str) -> String {
+fn reason_html(problem: &Problem, attributes: &str) -> String {
     let notice = parts::notice("bad", show::with_code(advice::of_problem(problem)));
     format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{attributes}>{notice}</div>")
 }

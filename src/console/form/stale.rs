@@ -1,8 +1,9 @@
 //! Refuses a form that would undo a change which somebody else has made since it was shown.
 //!
-//! A form with `data-edit` gets a hidden field with a digest of each of its values. At its
-//! submission the page is rendered again, and a value that has no digest there has changed. A change
-//! after this check is refused by the control group: see `Caller::based_on`.
+//! A form with `data-edit` gets a hidden field with a digest of each of its values. When the form
+//! is submitted, its page is rendered again, and any value whose digest is not in that field has
+//! changed. The control group refuses a change that arrives after this check: see
+//! `Caller::based_on`.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +15,14 @@ use crate::html::Document;
 use ringfort_base::checksum;
 use ringfort_http::problem::Problem;
 
+/// The hidden field with the digests of the values that the form showed.
 pub const SHOWN_FIELD: &str = "_shown";
-/// The code of a refusal because of somebody else's newer change.
+/// The problem code for a form that conflicts with somebody else's newer change.
 pub const CONFLICT: &str = "condition_failed";
 
 /// The value of [`SHOWN_FIELD`] for a form as it is rendered.
 pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
-    let all: Vec<_> = names(form)
+    let all: Vec<_> = editable_names(form)
         .into_iter()
         .map(|name| digest(name, form.values(document, name)))
         .collect();
@@ -29,7 +31,7 @@ pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
 
 /// Fails if the page has changed in a field that the submission would set to something else.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    let mut conflicts = names(form).into_iter().filter(|name| {
+    let mut conflicts = editable_names(form).into_iter().filter(|name| {
         let current = digest(name, form.values(document, name));
         !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
     });
@@ -48,27 +50,29 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
          yours, so check it and save again"
             .to_owned()
     } else {
-        let theirs = form.values(document, name).join(", ");
-        let theirs = if theirs.is_empty() {
+        let stored = form.values(document, name).join(", ");
+        let stored = if stored.is_empty() {
             "nothing".to_owned()
         } else {
-            format!("`{theirs}`")
+            format!("`{stored}`")
         };
         format!(
-            "somebody changed this field to {theirs} after you opened the form; nothing was saved; save again to \
+            "somebody changed this field to {stored} after you opened the form; nothing was saved; save again to \
              replace their change"
         )
     };
+
     for other in conflicts.filter(|other| !is_untouched(submitted, other)) {
         detail += &format!(
             "; they also set `{other}` to `{}`",
             form.values(document, other).join(", ")
         );
     }
+
     Err(Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail).in_field(name))
 }
 
-/// The refusal of a form that its page no longer has.
+/// Builds the error for a submitted form that is no longer on its page.
 pub fn form_is_gone() -> Problem {
     let detail = "somebody changed this after you opened the form, and it cannot be edited any more; nothing was saved";
     Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
@@ -86,8 +90,8 @@ fn was_shown(submitted: &Form, digest: &str) -> bool {
         .any(|shown| shown == digest)
 }
 
-/// The fields that show something stored.
-fn names(form: &PageForm) -> BTreeSet<&str> {
+/// Returns the names of the fields that show a stored value.
+fn editable_names(form: &PageForm) -> BTreeSet<&str> {
     let ignored = [
         ControlKind::Secret,
         ControlKind::File,
@@ -96,8 +100,8 @@ fn names(form: &PageForm) -> BTreeSet<&str> {
     ];
     form.controls
         .iter()
-        .filter(|it| !ignored.contains(&it.kind))
-        .map(|it| it.name.as_str())
+        .filter(|control| !ignored.contains(&control.kind))
+        .map(|control| control.name.as_str())
         .collect()
 }
 
@@ -105,7 +109,7 @@ fn digest(name: &str, values: impl IntoIterator<Item = impl AsRef<str>>) -> Stri
     let mut text = name.to_owned();
     for value in values {
         text.push('\0');
-        text += &super::with_lf(value.as_ref());
+        text += &super::normalize_newlines(value.as_ref());
     }
     format!("{:x}", checksum::sha256_u64(&[text.as_bytes()]))
 }

@@ -1,9 +1,10 @@
-//! `/sign-in/oidc` sends the browser to the OpenID provider, and its callback takes it back.
+//! Single sign-on: `/sign-in/oidc` sends the browser to the OpenID provider, which returns it to
+//! the callback.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-use super::{SignedOn, offer_again};
+use super::{ForwardPage, render_sign_on_failure};
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::under_path;
 use ringfort_admin::access::session::sign_on::{Flow, Returned};
@@ -13,16 +14,17 @@ use ringfort_node::Node;
 
 pub use ringfort_admin::access::session::sign_on::CALLBACK;
 
-/// A browser drops a cookie of more than 4 KiB.
+/// Limits the return path, which is stored in a cookie. A browser drops a cookie of more than 4
+/// KiB.
 const NEXT_BYTES_MAX: usize = 2048;
 
-/// Where the browser finds this console. A false header gains nothing, because the provider allows
-/// only registered addresses.
-fn base(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {
-    let first = |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
+/// Returns the base URL under which the browser reaches this console. A forged header gains
+/// nothing, because the provider redirects only to registered addresses.
+fn base_url(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {
+    let first_value = |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
     let scheme = if visit.secure { "https" } else { "http" };
-    let host = first("x-forwarded-host")
-        .or_else(|| first("host"))
+    let host = first_value("x-forwarded-host")
+        .or_else(|| first_value("host"))
         .or_else(|| Some(uri.authority()?.as_str()));
     format!(
         "{scheme}://{}{}",
@@ -35,6 +37,7 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
     if !node.sign_on.is_set_up() {
         return Ok(page::see_other("/sign-in"));
     }
+
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(
         query
@@ -42,10 +45,11 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
             .filter(|next| next.len() <= NEXT_BYTES_MAX)
             .unwrap_or("/"),
     );
-    let flow = Flow::new(&base(&visit, &headers, &uri), next)?;
+
+    let flow = Flow::new(&base_url(&visit, &headers, &uri), next)?;
     let mut response = match node.sign_on.begin(&flow).await {
         Ok(url) => page::see_other(&url),
-        Err(error) => return offer_again(&node, &visit, error, next),
+        Err(error) => return render_sign_on_failure(&node, &visit, error, next),
     };
     response.headers_mut().insert(
         header::SET_COOKIE,
@@ -54,8 +58,9 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
     Ok(response)
 }
 
-/// Ends in a page. A redirect would still count as coming from the provider's site, and so lack the
-/// session's strict cookie.
+/// Handles the provider's callback, and responds with a page that forwards the browser. A redirect
+/// would still count as coming from the provider's site, so the browser would omit the session's
+/// `SameSite=Strict` cookie.
 pub async fn finish(
     State(node): State<Node>,
     visit: Visit,
@@ -65,10 +70,11 @@ pub async fn finish(
     if !node.sign_on.is_set_up() {
         return Ok(page::see_other("/sign-in"));
     }
-    // Providers add parameters of their own.
+
+    // Read the parameters one by one and ignore unknown ones, because providers add their own.
     let text = |name| {
         query::bytes_of(&uri, name)
-            .map(|it| it.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+            .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     };
     let returned = Returned {
         state: text("state")?,
@@ -77,9 +83,12 @@ pub async fn finish(
         error: text("error")?,
         error_description: text("error_description")?,
     };
+
     let cluster = node.cluster.who.cluster;
     let state = returned.state.as_deref().unwrap_or_default();
-    let (flow, end_of_flow) = cookie::find_flow(state, &headers, visit.secure, cluster).unzip();
+    let (flow, clear_flow_cookie) =
+        cookie::find_flow(state, &headers, visit.secure, cluster).unzip();
+
     let prefix = under_path::prefix_of(&headers).unwrap_or_default();
     let next = flow.as_ref().map_or("/", |flow| &flow.next);
     let next = page::local_path(
@@ -87,15 +96,17 @@ pub async fn finish(
             .filter(|rest| rest.starts_with('/'))
             .unwrap_or(next),
     );
+
     let session = match node
         .sign_on
         .finish(flow.as_ref(), returned, visit.caller.from)
         .await
     {
         Ok(session) => session,
-        Err(error) => return offer_again(&node, &visit, error, next),
+        Err(error) => return render_sign_on_failure(&node, &visit, error, next),
     };
-    let mut response = page::render(&SignedOn {
+
+    let mut response = page::render(&ForwardPage {
         page: Page::new(&node, &visit, Section::Outside, "Sign in"),
         next,
     })?;
@@ -104,7 +115,7 @@ pub async fn finish(
         header::SET_COOKIE,
         cookie::set(&session, visit.secure, cluster),
     );
-    if let Some(cookie) = end_of_flow {
+    if let Some(cookie) = clear_flow_cookie {
         headers.append(header::SET_COOKIE, cookie);
     }
     headers.extend(

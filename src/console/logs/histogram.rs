@@ -9,11 +9,11 @@ use ringfort_proto::diagnostics::search::Level;
 
 use super::{FilterForm, LOGS};
 
-/// More bars would be too narrow on a phone.
+/// The number of bars at which the period of a bar grows. More bars would be too narrow on a phone.
 const BARS_MAX: u64 = 60;
-/// A period of a few seconds still needs an axis with room for labels.
+/// The least width of the plot in bars, so that even a period of a few seconds has room for labels.
 const BARS_MIN: u64 = 8;
-/// Labels on the time axis that fit on a phone.
+/// The number of labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
 /// A label is centred on its tick, so one that is nearer to an edge would reach out of the plot on
 /// a phone.
@@ -22,7 +22,7 @@ const TICK_PERCENTS: RangeInclusive<f64> = 12.5..=87.5;
 const HEIGHT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
-/// Round periods for one bar. Longer ones are whole days.
+/// The round periods that one bar can cover, in seconds. Longer periods are multiples of a day.
 const STEPS_S: [u64; 16] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200,
 ];
@@ -34,7 +34,7 @@ pub(super) struct Histogram {
     pub(super) step: String,
     pub(super) line_count: u64,
     pub(super) totals: Vec<(Level, u64)>,
-    /// Lines in the highest bar.
+    /// The number of lines in the highest bar.
     pub(super) peak: u64,
     /// The width of the plot, in which each bar has the width 1.
     pub(super) width: u64,
@@ -46,7 +46,7 @@ pub(super) struct Bar {
     pub(super) x: u64,
     pub(super) since: String,
     pub(super) link: String,
-    /// As in `2 error, 40 info`.
+    /// The counts by level, as in `2 error, 40 info`.
     pub(super) summary: String,
     pub(super) segments: Vec<Segment>,
 }
@@ -61,13 +61,14 @@ pub(super) struct Segment {
 pub(super) struct Tick {
     pub(super) at_ms: u64,
     pub(super) percent: f64,
-    /// The label in UTC, and the format in which the browser rewrites it.
+    /// The label in UTC.
     pub(super) text: String,
+    /// The format in which the browser rewrites the label for its time zone.
     pub(super) form: &'static str,
 }
 
 impl Histogram {
-    /// `lines` are all matching lines of `period_ms`, oldest first.
+    /// Builds the histogram. `lines` must be all matching lines of `period_ms`, oldest first.
     pub(super) fn new(
         lines: &[LineView],
         period_ms: RangeInclusive<u64>,
@@ -85,6 +86,7 @@ impl Histogram {
             .map(|bucket| bucket.len() as u64)
             .max()
             .unwrap_or(0);
+
         let bars = buckets.filter_map(|bucket| {
             let x = x_of_line(bucket.first()?);
             let bar_start_ms = start_ms + x * step_ms;
@@ -123,29 +125,23 @@ impl Histogram {
 
 fn step_ms(span_ms: u64) -> u64 {
     let least_s = span_ms.div_ceil(BARS_MAX * 1000);
-    STEPS_S
-        .into_iter()
-        .find(|step_s| *step_s >= least_s)
-        .unwrap_or(least_s.next_multiple_of(DAY_S))
-        * 1000
+    let round_step_s = STEPS_S.into_iter().find(|step_s| *step_s >= least_s);
+    round_step_s.unwrap_or(least_s.next_multiple_of(DAY_S)) * 1000
 }
 
-/// The levels that occur, the most severe first.
+/// Counts the lines of each level that occurs, the most severe level first.
 fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
-    let count = |level| {
-        (
-            level,
-            lines
-                .iter()
-                .filter(|line| line.record.level == level)
-                .count() as u64,
-        )
-    };
-    Level::ALL
-        .into_iter()
-        .map(count)
-        .filter(|(_, count)| *count > 0)
-        .collect()
+    let mut counts = Vec::new();
+    for level in Level::ALL {
+        let count = lines
+            .iter()
+            .filter(|line| line.record.level == level)
+            .count();
+        if count > 0 {
+            counts.push((level, count as u64));
+        }
+    }
+    counts
 }
 
 /// Stacks the levels of a bar, with errors on the baseline.
@@ -161,6 +157,8 @@ fn segments(counts: &[(Level, u64)], peak: u64) -> Vec<Segment> {
 
 fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
     let bars_per_tick = width.div_ceil(TICKS_MAX);
+
+    // `range` selects the part of an RFC 3339 time that the label shows.
     let (form, range) = match step_ms / 1000 {
         ..60 => ("second", 11..19),
         step_s if step_s * bars_per_tick < DAY_S => ("minute", 11..16),
@@ -180,6 +178,7 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
             form,
         }
     };
+
     let ticks = (0..width)
         .filter(|x| x % bars_per_tick == bars_per_tick / 2)
         .map(tick);

@@ -14,7 +14,7 @@ use ringfort_observe::crash::CrashId;
 use ringfort_observe::logline::Record;
 use ringfort_proto::diagnostics::search::Key;
 
-use super::{AUDIT_TARGET, Row, row};
+use super::{AUDIT_TARGET, LogRow, row};
 
 /// After a longer pause a repeat starts a new row, so that separate incidents stay apart.
 const REPEAT_GAP_MS: u64 = 5 * 60_000;
@@ -24,7 +24,7 @@ const VARYING_FIELDS: [&str; 2] = ["request_id", "said_at"];
 
 /// A line and its repeats.
 pub(super) struct Group {
-    pub(super) newest: Row,
+    pub(super) newest: LogRow,
     /// The crash report that the newest line announces.
     pub(super) report: Option<CrashId>,
     pub(super) machines: BTreeMap<NodeId, String>,
@@ -52,7 +52,7 @@ pub(super) fn remove_copies(lines: &mut Vec<LineView>) {
     });
 }
 
-/// The rows of one page, newest first, and the cursor for the lines that did not fit.
+/// Returns the rows of one page, newest first, and the cursor for the lines that did not fit.
 pub(super) fn group(
     lines: Vec<LineView>,
     repeats: Repeats,
@@ -64,10 +64,9 @@ pub(super) fn group(
     for line in lines.into_iter().rev() {
         let key = line.record.key();
         let is_full = groups.len() == LOG_ROWS_MAX;
-        let newer = groups
-            .iter_mut()
-            .rev()
-            .find(|it| repeats == Repeats::Fold && is_repeat(&line.record, &it.oldest.record));
+        let newer = groups.iter_mut().rev().find(|group| {
+            repeats == Repeats::Fold && is_repeat(&line.record, &group.oldest.record)
+        });
 
         match newer {
             Some(group) => {
@@ -90,15 +89,17 @@ pub(super) fn with_times(text: &str) -> Safe<String> {
 
     let mut html = String::new();
     for word in show::with_code(text).0.split_inclusive(is_separator) {
-        match word
-            .split_inclusive('Z')
-            .next()
-            .filter(|at| at.ends_with('Z') && time::parse_rfc3339(at).is_some())
-        {
-            Some(at) => {
+        let candidate = word.split_inclusive('Z').next();
+        match candidate.filter(|timestamp| {
+            timestamp.ends_with('Z') && time::parse_rfc3339(timestamp).is_some()
+        }) {
+            Some(timestamp) => {
                 html += &word.replacen(
-                    at,
-                    &format!("<time datetime=\"{at}\">{}</time>", show::utc(at)),
+                    timestamp,
+                    &format!(
+                        "<time datetime=\"{timestamp}\">{}</time>",
+                        show::utc(timestamp)
+                    ),
                     1,
                 )
             }

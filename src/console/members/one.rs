@@ -1,5 +1,5 @@
-//! `/members/{id}`: one machine, what it owns, what comes to it, how it was seen before; and what
-//! can be done with it.
+//! `/members/{id}`: one machine with its partitions, incoming transfers and earlier states, and the
+//! actions that drain, restart, remove or replace it.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use axum::response::Response;
 use crate::curves::Charts;
 use crate::form::Form;
 use crate::machine_charts;
-use crate::members::{Light, Lines};
+use crate::members::{JoinCommands, Light};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, members, page, show};
 use ringfort_base::id::NodeId;
@@ -33,23 +33,22 @@ const MEMBER_PARAM: Param = Param::from_pattern(ONE);
 
 /// One machine's page, as axum matches it.
 pub const ONE: &str = "/members/{id}";
-/// Devices are asked to go elsewhere.
+/// The action that directs devices to other machines.
 pub const DRAIN: &str = "/members/{id}/drain";
 pub const RESTART: &str = "/members/{id}/restart";
-/// They come back.
+/// The action that ends a drain.
 pub const UNDRAIN: &str = "/members/{id}/undrain";
-/// It gives away what it owns and goes.
+/// The action that hands off the machine's partitions and then removes it.
 pub const LEAVE: &str = "/members/{id}/leave";
-/// It is struck off.
+/// The action that removes a lost machine without a handoff.
 pub const REMOVE: &str = "/members/{id}/remove";
-/// Another one takes its places.
+/// The action that gives the machine's partitions to a member that owns none yet.
 pub const REPLACE: &str = "/members/{id}/replace";
-/// A new one takes its places.
-pub const SUCCESSOR: &str = "/members/{id}/invite";
+/// The action that creates an invite for a new machine, which replaces this one.
+pub const INVITE_REPLACEMENT: &str = "/members/{id}/invite";
 
-/// How long a machine may be drained, in words of the form; the first is the choice unless another
-/// is made.
-pub const TIMES: [(&str, &str); 5] = [
+/// The durations that the drain form offers, each as a value and a label. The first is the default.
+pub const DRAIN_DURATIONS: [(&str, &str); 5] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),
     ("8h", "8 hours"),
@@ -57,7 +56,7 @@ pub const TIMES: [(&str, &str); 5] = [
     ("", "Until I end it"),
 ];
 
-/// What a page says after a change.
+/// The success messages, by the value of `?done=`.
 const DONE: [(&str, &str); 6] = [
     (
         "restarts",
@@ -81,59 +80,60 @@ const DONE: [(&str, &str); 6] = [
 
 #[derive(Template)]
 #[template(path = "members/one.html")]
-struct One {
+struct MemberPage {
     page: Page,
-    view: View,
+    view: MemberDetails,
     charts: Charts,
-    may: bool,
+    may_operate: bool,
     may_invite: bool,
-    /// Machines that own nothing yet.
-    newcomers: Vec<(u64, String)>,
-    invite: Option<Lines>,
-    /// It was refused because acked writes would be lost.
-    loses: bool,
+    /// The ids and names of the machines that own nothing yet, and so can replace this one.
+    candidates: Vec<(u64, String)>,
+    invite: Option<JoinCommands>,
+    /// Whether a removal was just refused because acknowledged writes would be lost.
+    would_lose_data: bool,
     done: &'static str,
 }
 
 #[derive(Template)]
 #[template(path = "members/departed.html")]
-struct Departed {
+struct DepartedPage {
     page: Page,
     id: NodeId,
 }
 
-struct View {
+struct MemberDetails {
     member: MemberView,
-    me: bool,
+    is_local: bool,
     state: Light,
     link: Light,
     serving: Light,
-    why: String,
+    explanation: String,
     drain: Option<DrainView>,
+    /// A sentence on whether the machine is a voter of the control group.
     vote: String,
-    owns: usize,
-    comes: usize,
-    goes: usize,
+    owned: usize,
+    incoming: usize,
+    outgoing: usize,
     ranges: String,
     transfer: Option<TransferView>,
-    /// Bytes a second that come to it, where some do.
+    /// The bytes per second that the machine receives, or `None` if it receives nothing.
     rate: Option<u64>,
     parts_left: usize,
     paused: bool,
     past: Vec<PastView>,
-    leaves: bool,
+    is_leaving: bool,
     /// How many machines would have data without this one.
-    others: usize,
+    other_owners: usize,
     /// Whether every other machine is down or drained.
     is_last_target: bool,
     is_up: bool,
-    /// What is lost if it never comes back.
+    /// A sentence on which data is lost if the machine never returns.
     loss: String,
-    /// Why it may come back, where it is neither up nor restarting.
+    /// A warning that the machine may still return, unless it is up.
     caution: Option<String>,
 }
 
-/// The machine that a path names.
+/// Finds the machine with the id from a URL's path.
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
     let found = node
         .membership
@@ -149,38 +149,45 @@ pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
     })
 }
 
-fn view(node: &Node, member: MemberView) -> View {
+fn view(node: &Node, member: MemberView) -> MemberDetails {
     let ring = node.ring.view();
     let id = member.id;
-    let owned = |partition: &&PartitionView| is_among(&partition.now, id);
+    let is_owned = |partition: &&PartitionView| is_among(&partition.now, id);
     let ids: Vec<u8> = ring
         .partitions
         .iter()
-        .filter(owned)
+        .filter(is_owned)
         .map(|partition| partition.id.0)
         .collect();
+
     let may_return = node.ring.may_return(id);
-    let goes = |partition: &&PartitionView| {
+    let is_outgoing = |partition: &&PartitionView| {
         partition
             .next
             .as_ref()
             .is_some_and(|next| !is_among(next, id))
     };
-    View {
-        me: id == node.cluster.who.node,
+
+    MemberDetails {
+        is_local: id == node.cluster.who.node,
         state: members::state(&member),
         link: members::link(&member),
         serving: members::serving(&member),
-        why: members::why(&member),
+        explanation: members::explanation(&member),
         drain: members::drain(&member),
         vote: vote(node, &member),
-        owns: ids.len(),
-        comes: ring
+        owned: ids.len(),
+        incoming: ring
             .nodes
             .iter()
             .find(|share| share.id == id)
             .map_or(0, |share| share.comes),
-        goes: ring.partitions.iter().filter(owned).filter(goes).count(),
+        outgoing: ring
+            .partitions
+            .iter()
+            .filter(is_owned)
+            .filter(is_outgoing)
+            .count(),
         ranges: ranges(&ids),
         rate: transfer(&ring, id)
             .and_then(|transfer| transfer.bytes_per_s)
@@ -189,28 +196,28 @@ fn view(node: &Node, member: MemberView) -> View {
         parts_left: crate::ring::parts_left(&ring, id),
         paused: ring.pause.is_some(),
         past: node.membership.past_of(id),
-        others: ring.nodes.iter().filter(|share| share.id != id).count(),
+        other_owners: ring.nodes.iter().filter(|share| share.id != id).count(),
         is_last_target: node.cluster.undrained().iter().all(|other| *other == id),
-        leaves: member.part == MemberState::Leaving,
+        is_leaving: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
         loss: loss(node.ring.lost_with(id)),
-        caution: may_return.and_then(|why| caution(node, why)),
+        caution: may_return.and_then(|may_return| caution(node, may_return)),
         member,
     }
 }
 
-fn caution(node: &Node, why: MayReturn) -> Option<String> {
+fn caution(node: &Node, may_return: MayReturn) -> Option<String> {
     let ago = |ms: u64| units::duration(ms / 1000);
-    let fact = match why {
+    let fact = match may_return {
         MayReturn::IsUp => return None,
         MayReturn::Restarts => return Some("It is restarting. Wait until it is back.".to_owned()),
         MayReturn::WasThere { ago_ms } => {
             format!("It was up {} ago and may come back.", ago(ago_ms))
         }
         MayReturn::TooEarly { watched_ms } => {
-            let me = &node.cluster.who.name;
+            let name = &node.cluster.who.name;
             format!(
-                "{me} started only {} ago and cannot tell whether it comes back.",
+                "{name} started only {} ago and cannot tell whether it comes back.",
                 ago(watched_ms)
             )
         }
@@ -221,26 +228,31 @@ fn caution(node: &Node, why: MayReturn) -> Option<String> {
 fn loss(partitions: usize) -> String {
     match partitions {
         0 => "No data is lost: the other machines have all of it.".to_owned(),
-        some => {
-            format!("Data may be lost: {some} of its 256 parts are complete on this machine only.")
+        count => {
+            format!("Data may be lost: {count} of its 256 parts are complete on this machine only.")
         }
     }
 }
 
-impl View {
-    fn is_there(&self) -> bool {
-        matches!(self.member.state.as_str(), "up" | "suspect")
+impl MemberDetails {
+    fn is_running(&self) -> bool {
+        members::is_running(&self.member)
     }
 
-    /// Of now, not the last ones of a machine that is gone.
+    /// Returns the current figures. A machine that is down has only outdated ones, so it gets
+    /// `None`.
     fn figures(&self) -> Option<&FiguresView> {
-        self.member.figures.as_ref().filter(|_| self.is_there())
+        if self.is_running() {
+            self.member.figures.as_ref()
+        } else {
+            None
+        }
     }
 
-    /// Parts of 100 of what it is to have that are there.
-    fn came_percent(&self) -> usize {
-        (self.owns * 100)
-            .checked_div(self.owns + self.comes)
+    /// Returns the percentage of its owned and incoming partitions that the machine already owns.
+    fn received_percent(&self) -> usize {
+        (self.owned * 100)
+            .checked_div(self.owned + self.incoming)
             .unwrap_or(100)
     }
 }
@@ -259,6 +271,7 @@ fn vote(node: &Node, member: &MemberView) -> String {
         .iter()
         .filter(|member| member.voter)
         .count();
+
     if member.voter {
         format!(
             "Yes, one of {}",
@@ -272,7 +285,7 @@ fn vote(node: &Node, member: &MemberView) -> String {
     }
 }
 
-/// `0–3, 7, 9–255`.
+/// Formats sorted partition ids as ranges, as in `0–3, 7, 9–255`.
 fn ranges(ids: &[u8]) -> String {
     let mut runs: Vec<(u8, u8)> = Vec::new();
     for &id in ids {
@@ -281,6 +294,7 @@ fn ranges(ids: &[u8]) -> String {
             _ => runs.push((id, id)),
         }
     }
+
     let run = |(first, last): &(u8, u8)| {
         if first == last {
             first.to_string()
@@ -291,24 +305,25 @@ fn ranges(ids: &[u8]) -> String {
     runs.iter().map(run).collect::<Vec<_>>().join(", ")
 }
 
-fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
+fn new_page(node: &Node, visit: &Visit, member: MemberView) -> MemberPage {
     let title = format!("Machine {}", member.name);
     let ring = node.ring.view();
-    let owns = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
-    let newcomers = node
+    let is_owner = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
+    let candidates = node
         .membership
         .list()
         .into_iter()
-        .filter(|other| other.id != member.id && !owns(other.id));
-    One {
+        .filter(|other| other.id != member.id && !is_owner(other.id));
+
+    MemberPage {
         page: Page::live(node, visit, Section::Machines, title),
-        newcomers: newcomers.map(|other| (other.id.0, other.name)).collect(),
+        candidates: candidates.map(|other| (other.id.0, other.name)).collect(),
         view: view(node, member),
         charts: Charts::default(),
-        may: visit.caller.may(Need::Operate),
+        may_operate: visit.caller.may(Need::Operate),
         may_invite: visit.caller.may(Need::Admin),
         invite: None,
-        loses: false,
+        would_lose_data: false,
         done: "",
     }
 }
@@ -316,6 +331,7 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
     let id = MEMBER_PARAM.extract(&uri)?;
+
     let state = node.control.state();
     let mut departed = state
         .members
@@ -328,15 +344,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             Section::Machines,
             format!("Machine {}", member.name),
         );
-        return page::render(&Departed { page, id: *id });
+        return page::render(&DepartedPage { page, id: *id });
     }
 
     let member = find(&node, &id)?;
     let charts = machine_charts::of_machine(&node, member.id).await;
-    page::render(&One {
+    page::render(&MemberPage {
         done,
         charts,
-        ..draw(&node, &visit, member)
+        ..new_page(&node, &visit, member)
     })
 }
 
@@ -344,23 +360,27 @@ fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
     find(node, &MEMBER_PARAM.extract(uri)?)
 }
 
-fn see_member(member: &MemberView, done: &str) -> Response {
+fn redirect_to_member(member: &MemberView, done: &str) -> Response {
     page::see_other(&format!("/members/{}?done={done}", member.id))
 }
 
 pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
-    let lasts = form
+    let duration = form
         .given("for")
-        .map(|lasts| query::ttl_ms("for", lasts))
+        .map(|duration| query::ttl_ms("for", duration))
         .transpose()?
         .map(Duration::from_millis);
     let reason = form.given("reason").unwrap_or("no reason given").to_owned();
 
     node.ring
-        .divert(&visit.caller, &member.id.to_string(), Some((reason, lasts)))
+        .divert(
+            &visit.caller,
+            &member.id.to_string(),
+            Some((reason, duration)),
+        )
         .await?;
-    Ok(see_member(&member, "drained"))
+    Ok(redirect_to_member(&member, "drained"))
 }
 
 pub async fn undrain(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -368,13 +388,13 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     node.ring
         .divert(&visit.caller, &member.id.to_string(), None)
         .await?;
-    Ok(see_member(&member, "undrained"))
+    Ok(redirect_to_member(&member, "undrained"))
 }
 
 pub async fn restart(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let member = member_of(&node, &uri)?;
     node.restarts.restart_node(&visit.caller, member.id).await?;
-    Ok(see_member(&member, "restarts"))
+    Ok(redirect_to_member(&member, "restarts"))
 }
 
 pub async fn leave(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -385,14 +405,12 @@ pub async fn leave(State(node): State<Node>, visit: Visit, uri: Uri, form: Form)
         .ring
         .leave(&visit.caller, &member.id.to_string())
         .await?;
-    Ok(see_member(
-        &member,
-        if part.plan.is_some() {
-            "waits"
-        } else {
-            "leaves"
-        },
-    ))
+    let done = if part.plan.is_some() {
+        "waits"
+    } else {
+        "leaves"
+    };
+    Ok(redirect_to_member(&member, done))
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -403,25 +421,26 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         accept_loss: form.text("loss") == "yes",
         gone_for_good: form.text("gone") == "yes",
     };
-    match node
+    let result = node
         .ring
         .remove(&visit.caller, &member.id.to_string(), removal)
-        .await
-    {
+        .await;
+
+    match result {
         Ok(_) => Ok(page::see_other("/members?done=removed")),
         // Only this refusal offers the box that accepts the loss.
         Err(error @ NodeError::Control(Refused::WouldLose { .. })) => page::refuse_on(
             Problem::from(error).in_field("loss"),
-            &One {
-                loses: true,
-                ..draw(&node, &visit, member)
+            &MemberPage {
+                would_lose_data: true,
+                ..new_page(&node, &visit, member)
             },
         ),
         Err(error) => Err(error.into()),
     }
 }
 
-/// `POST /members/{id}/replace`: by a machine that is in already and owns nothing yet.
+/// `POST /members/{id}/replace`: replaces the machine with a member that owns nothing yet.
 pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
     let by = form
@@ -438,15 +457,16 @@ pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: For
             form.text("gone") == "yes",
         )
         .await?;
-    Ok(see_member(&member, "replaced"))
+    Ok(redirect_to_member(&member, "replaced"))
 }
 
-/// `POST /members/{id}/invite`: the line for a new machine in its place, shown once.
+/// `POST /members/{id}/invite`: creates the join command for a replacement, and shows it once.
 pub async fn invite(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
-    let lines = members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await?;
-    page::render(&One {
-        invite: Some(lines),
-        ..draw(&node, &visit, member)
+    let join_commands =
+        members::create_invites(&node, &visit, &form, 1, Some(&member.id.to_string())).await?;
+    page::render(&MemberPage {
+        invite: Some(join_commands),
+        ..new_page(&node, &visit, member)
     })
 }

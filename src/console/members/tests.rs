@@ -1,4 +1,4 @@
-//! The pages of very many machines.
+//! Tests the list of machines with very large clusters.
 
 use std::io::Write;
 use std::path::Path;
@@ -8,7 +8,7 @@ use askama::Template;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::{Choice, Members, Row, row, view_of};
+use super::{MemberFilter, MemberRow, MembersPage, row, view_of_rows};
 use crate::page::{Page, Section};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
@@ -17,9 +17,9 @@ use ringfort_cluster::members::{DrainView, FiguresView, MemberView};
 use ringfort_http::query::Query;
 use ringfort_proto::control::members::MemberState;
 
-/// What a page with all it loads may weigh on its way to a browser.
+/// The most bytes that a page and its assets may take to transfer.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
-/// What every page loads. A browser gets all of them packed.
+/// The assets that every page loads. A browser receives them compressed.
 const LOADED: [&str; 6] = [
     "console.css",
     "console.js",
@@ -29,7 +29,7 @@ const LOADED: [&str; 6] = [
     "vendor/htmx.min.js",
 ];
 
-/// A machine of which everything is said at its longest; every hundredth drains.
+/// Builds a machine whose texts all have their maximum length. Every hundredth one is draining.
 fn member(id: u64) -> MemberView {
     let drains = id.is_multiple_of(100);
     MemberView {
@@ -82,12 +82,12 @@ fn weight(html: &str) -> usize {
     html.len() + LOADED.iter().map(packed).sum::<usize>()
 }
 
-fn rows(count: u64) -> Vec<Row> {
+fn rows(count: u64) -> Vec<MemberRow> {
     (1..=count).map(|id| row(NodeId(1), member(id))).collect()
 }
 
-fn choice(address: &str) -> Choice {
-    Choice::of(
+fn filter_of(address: &str) -> MemberFilter {
+    MemberFilter::of(
         &Query::parse(&address.parse().unwrap(), &["show", "find", "after"])
             .ok()
             .unwrap(),
@@ -96,13 +96,13 @@ fn choice(address: &str) -> Choice {
     .unwrap()
 }
 
-fn page(rows: Vec<Row>, choice: Choice) -> String {
+fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
     let page = Page::for_test(Section::Machines);
-    let view = view_of(rows, &choice);
-    Members {
+    let view = view_of_rows(rows, &filter);
+    MembersPage {
         page,
         view,
-        choice,
+        filter,
         may_invite: true,
         invite: None,
         count: 1,
@@ -112,7 +112,7 @@ fn page(rows: Vec<Row>, choice: Choice) -> String {
     .unwrap()
 }
 
-/// The addresses that a page links to as another one of the list.
+/// Returns the URL of the page's `prev` or `next` link.
 fn link<'h>(html: &'h str, which: &str) -> Option<&'h str> {
     html.split_once(&format!("rel=\"{which}\" href=\""))?
         .1
@@ -136,7 +136,7 @@ fn shown(html: &str) -> Vec<u64> {
 #[ignore = "measures speed; `tests/run --performance` runs it"]
 fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
     let begun = time::mono();
-    let html = page(rows(10_000), choice("/members"));
+    let html = page(rows(10_000), filter_of("/members"));
     let took = time::mono() - begun;
     assert!(took < Duration::from_secs(2), "one page took {took:?}");
     assert_eq!(shown(&html).len(), MEMBERS_ROWS_MAX);
@@ -144,7 +144,7 @@ fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
 
 #[test]
 fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
-    let html = page(rows(10_000), choice("/members"));
+    let html = page(rows(10_000), filter_of("/members"));
     assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
     assert_eq!(shown(&html), (1..=50).collect::<Vec<_>>());
     assert!(
@@ -152,12 +152,15 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
         "{html}"
     );
     assert_eq!(link(&html, "prev"), None);
-    // The one in the middle, and the last one.
-    let html = page(rows(10_000), choice("/members?after=5000"));
+    // Check a page in the middle, and the last page.
+    let html = page(rows(10_000), filter_of("/members?after=5000"));
     assert_eq!(shown(&html), (5001..=5050).collect::<Vec<_>>());
-    let html = page(rows(10_000), choice(&address(link(&html, "prev").unwrap())));
+    let html = page(
+        rows(10_000),
+        filter_of(&address(link(&html, "prev").unwrap())),
+    );
     assert_eq!(shown(&html), (4951..=5000).collect::<Vec<_>>());
-    let html = page(rows(10_000), choice("/members?after=9950"));
+    let html = page(rows(10_000), filter_of("/members?after=9950"));
     assert_eq!(
         (shown(&html).len(), link(&html, "next")),
         (MEMBERS_ROWS_MAX, None)
@@ -171,18 +174,18 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
 
 #[test]
 fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way() {
-    // All of them need a look, so this is the heaviest page there is, too.
+    // All listed machines need attention, so this is also the largest possible page.
     let troubled = || {
         rows(15_000)
             .into_iter()
-            .filter(|row| row.needs_a_look)
+            .filter(|row| row.needs_attention)
             .collect::<Vec<_>>()
     };
     let mut at = "/members?show=trouble&find=MACHINE".to_owned();
     let mut seen = Vec::new();
     let mut pages = Vec::new();
     loop {
-        let html = page(troubled(), choice(&at));
+        let html = page(troubled(), filter_of(&at));
         assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
         seen.extend(shown(&html));
         pages.push(shown(&html));
@@ -197,24 +200,24 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
         (3, (1..=150).map(|id| id * 100).collect())
     );
     for expected in pages.iter().rev().skip(1) {
-        let html = page(troubled(), choice(&at));
+        let html = page(troubled(), filter_of(&at));
         at = address(link(&html, "prev").unwrap());
-        assert_eq!(&shown(&page(troubled(), choice(&at))), expected);
+        assert_eq!(&shown(&page(troubled(), filter_of(&at))), expected);
     }
-    assert_eq!(link(&page(troubled(), choice(&at)), "prev"), None);
-    // Behind the end there is nothing but the way back.
-    let html = page(rows(60), choice("/members?after=60"));
+    assert_eq!(link(&page(troubled(), filter_of(&at)), "prev"), None);
+    // A page past the end has no rows, and only a link back.
+    let html = page(rows(60), filter_of("/members?after=60"));
     assert!(shown(&html).is_empty() && link(&html, "next").is_none());
     assert_eq!(
         address(link(&html, "prev").unwrap()),
         "/members?show=all&find=&after=10"
     );
-    assert_eq!(link(&page(rows(50), choice("/members")), "next"), None);
+    assert_eq!(link(&page(rows(50), filter_of("/members")), "next"), None);
 }
 
 #[test]
 fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
-    let html = page(rows(3), choice("/members"));
+    let html = page(rows(3), filter_of("/members"));
     assert_eq!(
         (
             html.matches(">for <time").count(),
@@ -232,7 +235,7 @@ fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
         row.state.word = "draining";
     }
 
-    let html = page(rows, choice("/members"));
+    let html = page(rows, filter_of("/members"));
 
     assert_eq!(html.matches(">for <time").count(), 0, "{html}");
 }

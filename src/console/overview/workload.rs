@@ -23,7 +23,8 @@ pub struct Workload {
     pub kinds: TrafficTable,
 }
 
-/// The line on which a request is drawn.
+/// Returns the name of the chart line that a series of requests belongs to, or `None` for any other
+/// series.
 fn kind_of_request(series: &Series) -> Option<&'static str> {
     series.is_request().then(|| match series.activity.as_str() {
         APP_CALLS | OBJECT_CALLS => "App",
@@ -34,7 +35,7 @@ fn kind_of_request(series: &Series) -> Option<&'static str> {
     })
 }
 
-/// A run of a job, timer, task or sink in the app.
+/// Whether a series counts the app's runs of jobs, timers, tasks or sinks.
 fn is_background_run(series: &Series) -> bool {
     series.kind == EXPORT && series.object != HANDLER && series.activity != METHOD_CALLS
 }
@@ -55,7 +56,7 @@ impl Workload {
         let mut rows = Vec::from_iter(
             lines
                 .iter()
-                .map(|(name, it)| curves.row(&format!("Requests: {name}"), None, it)),
+                .map(|(name, select)| curves.row(&format!("Requests: {name}"), None, select)),
         );
         for activity in [
             METHOD_CALLS,
@@ -65,22 +66,24 @@ impl Workload {
             "sink deliveries",
             "outgoing calls",
         ] {
-            let select = |it: &Series| {
-                [EXPORT, SERVER].contains(&it.kind.as_str()) && it.activity == activity
+            let select = |series: &Series| {
+                [EXPORT, SERVER].contains(&series.kind.as_str()) && series.activity == activity
             };
             rows.push(curves.row(&format!("The app: {activity}"), None, &select));
         }
         rows.retain(|row| row.total.calls > 0.0);
 
-        // Count a call where its caller sees it, because a refused one reaches no export.
-        let is_of_app = |it: &Series| kind_of_request(it) == Some("App") || is_background_run(it);
+        // Count the app's calls on the caller's side, because a refused call never reaches an
+        // exported function.
+        let is_of_app =
+            |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node.control.state().sections.app.current().map(|app| Row {
             total: curves.total(&is_of_app, MINUTE_S),
             ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
         });
 
         let level = |kind: &str, result: &str| {
-            let count = curves.level(&|it| it.kind == kind && it.result == result);
+            let count = curves.level(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.words(count))
         };
         Self {
@@ -94,7 +97,7 @@ impl Workload {
             waiting_jobs: level("queue", WAITING),
             delayed_jobs: level("queue", "delayed"),
             waiting_changes: level("sink", WAITING),
-            backlog: curves.level_spark(&|it| it.result == WAITING),
+            backlog: curves.level_spark(&|series| series.result == WAITING),
             kinds: TrafficTable {
                 id: "operations",
                 title: "Work by kind",

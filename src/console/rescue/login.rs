@@ -1,4 +1,4 @@
-//! `/sign-in`, `/sign-out` and `/theme` of a rescue console.
+//! The rescue console's handlers for `/sign-in`, `/sign-out` and `/theme`.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -6,7 +6,7 @@ use axum::http::{Uri, header};
 
 use crate::form::Form;
 use crate::page::{Answer, Visit};
-use crate::rescue::Frame;
+use crate::rescue::RescueFrame;
 use crate::{page, show, theme};
 use ringfort_base::redact::Redacted;
 use ringfort_diagnostics::rescue::Rescue;
@@ -16,22 +16,24 @@ use ringfort_http::query::Query;
 
 #[derive(Template)]
 #[template(path = "rescue/sign_in.html")]
-struct SignIn {
-    page: Frame,
+struct SignInPage {
+    page: RescueFrame,
     name: String,
     next: String,
-    wrong: String,
+    /// Why the last sign-in failed, or empty before the first attempt.
+    failure: String,
 }
 
-pub async fn ask(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
+pub async fn sign_in_form(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
-    let page = Frame::new(&rescue, &visit, "", "Sign in");
-    std::future::ready(page::render(&SignIn {
+
+    let page = RescueFrame::new(&rescue, &visit, "", "Sign in");
+    std::future::ready(page::render(&SignInPage {
         page,
         name: String::new(),
         next,
-        wrong: String::new(),
+        failure: String::new(),
     }))
     .await
 }
@@ -42,6 +44,7 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
     let name = form.text("name");
     let next = page::local_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
+
     match rescue.sign_in(name, password, visit.caller.from).await {
         Ok(session) => {
             let mut response = page::see_other(next);
@@ -51,15 +54,15 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
         }
         Err(error) => {
             let problem = Problem::from(error);
-            let page = Frame::new(&rescue, &visit, "", "Sign in");
-            let wrong = show::sentence(&problem.detail);
+            let page = RescueFrame::new(&rescue, &visit, "", "Sign in");
+            let failure = show::sentence(&problem.detail);
             page::render_refused(
                 &problem,
-                &SignIn {
+                &SignInPage {
                     page,
                     name: name.to_owned(),
                     next: next.to_owned(),
-                    wrong,
+                    failure,
                 },
             )
         }
@@ -68,6 +71,7 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
 
 pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.sign_out(&visit.caller);
+
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,
@@ -78,5 +82,5 @@ pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 
 pub async fn choose_theme(request: Request) -> Answer {
     let (parts, body) = request.into_parts();
-    theme::chosen(&Form::read_small(&parts.headers, body).await?)
+    theme::save_choice(&Form::read_small(&parts.headers, body).await?)
 }

@@ -1,5 +1,5 @@
-//! The pages of a rescue console: what happened, reports, log, disk, and the button that has the
-//! node tried again.
+//! The pages of the rescue console: the failure, crash reports, the log and the disk, and the
+//! actions that restart the node or roll back its release.
 
 use askama::Template;
 use axum::extract::State;
@@ -7,9 +7,9 @@ use axum::http::{Uri, header};
 use axum::response::IntoResponse;
 
 use crate::crashes::View;
-use crate::logs::{FilterForm, LOGS, Row};
+use crate::logs::{FilterForm, LOGS, LogRow};
 use crate::page::{Answer, Visit};
-use crate::rescue::{DISK, Frame, OVERVIEW};
+use crate::rescue::{DISK, OVERVIEW, RescueFrame};
 use crate::{crashes, logs, page};
 use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_diagnostics::bundle::BundleOptions;
@@ -30,18 +30,18 @@ const REPORT_PARAM: Param = Param::from_pattern("/crashes/{id}");
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]
 struct OverviewPage {
-    page: Frame,
-    seen: Overview,
+    page: RescueFrame,
+    status: Overview,
     may_start: bool,
     may_go_back: bool,
 }
 
 pub async fn overview(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    let seen = rescue.overview().await?;
-    let page = Frame::new(&rescue, &visit, OVERVIEW, "What happened");
+    let status = rescue.overview().await?;
+    let page = RescueFrame::new(&rescue, &visit, OVERVIEW, "What happened");
     page::render(&OverviewPage {
         page,
-        seen,
+        status,
         may_start: visit.caller.may(Need::Operate),
         may_go_back: visit.caller.may(Need::Admin),
     })
@@ -49,24 +49,24 @@ pub async fn overview(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 
 #[derive(Template)]
 #[template(path = "rescue/again.html")]
-struct AgainPage {
-    page: Frame,
+struct RestartPage {
+    page: RescueFrame,
 }
 
-pub async fn again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
+pub async fn start_again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.start_again().await?;
-    let page = Frame::new(&rescue, &visit, "", "Start again");
-    page::render(&AgainPage { page })
+    let page = RescueFrame::new(&rescue, &visit, "", "Start again");
+    page::render(&RestartPage { page })
 }
 
-pub async fn back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
+pub async fn roll_back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.go_back().await?;
-    page::render(&AgainPage {
-        page: Frame::new(&rescue, &visit, "", "Go back"),
+    page::render(&RestartPage {
+        page: RescueFrame::new(&rescue, &visit, "", "Go back"),
     })
 }
 
-/// `POST /support`: all that this machine tells, in one file.
+/// `POST /support`: downloads a support bundle of this machine.
 pub async fn support(State(rescue): State<Rescue>) -> Answer {
     let bundle = rescue.make_bundle(BundleOptions::default()).await?;
     let name = format!("attachment; filename=\"{}\"", bundle.name());
@@ -80,28 +80,28 @@ pub async fn support(State(rescue): State<Rescue>) -> Answer {
 #[derive(Template)]
 #[template(path = "rescue/crashes.html")]
 struct CrashesPage {
-    page: Frame,
+    page: RescueFrame,
     view: View,
 }
 
 pub async fn crashes(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
-    let view = View::of(&query, async |meant| Ok(rescue.crashes(meant).await?)).await?;
-    let page = Frame::new(&rescue, &visit, crashes::LIST, "Crashes");
+    let view = View::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
+    let page = RescueFrame::new(&rescue, &visit, crashes::LIST, "Crashes");
     page::render(&CrashesPage { page, view })
 }
 
 #[derive(Template)]
 #[template(path = "rescue/crash.html")]
 struct CrashPage {
-    page: Frame,
+    page: RescueFrame,
     report: Report,
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
 pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
-    let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
+    let page = RescueFrame::new(&rescue, &visit, crashes::LIST, "Crash report");
     let parts = crashes::parts(&report);
     page::render(&CrashPage {
         page,
@@ -113,9 +113,9 @@ pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answ
 #[derive(Template)]
 #[template(path = "rescue/logs.html")]
 struct LogsPage {
-    page: Frame,
+    page: RescueFrame,
     given: FilterForm,
-    rows: Vec<Row>,
+    rows: Vec<LogRow>,
     earlier: String,
     is_newest: bool,
     refused: String,
@@ -126,6 +126,7 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
     let query = Query::parse(&uri, &logs::parameter_names())?;
     let given = FilterForm::from_query(&query)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
+
     let empty = LogPage {
         lines: Vec::new(),
         next: None,
@@ -133,16 +134,18 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
         silent: Vec::new(),
         damaged: 0,
     };
-    let (found, refused) = match lines(&rescue, &query, Some(LOG_ROWS_MAX)).await {
+    let (found, refused) = match search_log(&rescue, &query, Some(LOG_ROWS_MAX)).await {
         Ok(found) => (found, String::new()),
-        // What was typed into the form is said on the page.
+        // Show the error on the page, so that the user can correct the filters.
         Err(problem) => (empty, problem.detail),
     };
+
     let filters = given.query();
     let before = |next| format!("{LOGS}?{filters}&before={next}").replace("?&", "?");
     let earlier = found.next.map(before).unwrap_or_default();
     let rows = found.lines.into_iter().rev().map(logs::row).collect();
-    let page = Frame::new(&rescue, &visit, LOGS, "Log");
+
+    let page = RescueFrame::new(&rescue, &visit, LOGS, "Log");
     let refused = text::one_line(&refused);
     page::render(&LogsPage {
         page,
@@ -159,35 +162,40 @@ pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> Answer {
     logs::check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&logs::parameter_names()[..], &["limit"]].concat())?;
     Ok(logs::download_response(
-        &lines(&rescue, &query, None).await?,
+        &search_log(&rescue, &query, None).await?,
     ))
 }
 
-/// Lines of this machine, whichever is named: there is no other here.
-async fn lines(rescue: &Rescue, query: &Query, rows: Option<usize>) -> Result<LogPage, Problem> {
-    let mut asked = read_by(query, |_named| Ok(None))?;
-    asked.lines_max = rows.unwrap_or(asked.lines_max);
-    Ok(rescue.log_page(asked).await?)
+/// Searches this machine's log. A filter by machine is ignored, because no other machine is
+/// reachable.
+async fn search_log(
+    rescue: &Rescue,
+    query: &Query,
+    lines_max: Option<usize>,
+) -> Result<LogPage, Problem> {
+    let mut log_query = read_by(query, |_named| Ok(None))?;
+    log_query.lines_max = lines_max.unwrap_or(log_query.lines_max);
+    Ok(rescue.log_page(log_query).await?)
 }
 
 #[derive(Template)]
 #[template(path = "rescue/disk.html")]
 struct DiskPage {
-    page: Frame,
-    seen: Overview,
+    page: RescueFrame,
+    status: Overview,
     examined: Option<ExaminingView>,
     is_running: bool,
     may_examine: bool,
 }
 
 pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    let seen = rescue.overview().await?;
+    let status = rescue.overview().await?;
     let examined = rescue.examined();
     let is_running = examined.as_ref().is_some_and(|view| view.running);
-    let page = Frame::new(&rescue, &visit, DISK, "Disk");
+    let page = RescueFrame::new(&rescue, &visit, DISK, "Disk");
     page::render(&DiskPage {
         page,
-        seen,
+        status,
         examined,
         is_running,
         may_examine: visit.caller.may(Need::Operate),

@@ -1,10 +1,10 @@
-//! The ring as a drawing: 256 partitions around a circle, one band for each of the first three
-//! owners, and outside of them what needs a look. Every machine has a plain colour, and one that is
-//! down is hatched. Partitions with the same owners stand together: in the order of their numbers
-//! they would be stripes.
+//! Draws the ring as 256 partitions around a circle, with one band for each of the first three
+//! owners. An outer band marks the partitions that need attention. Each machine has its own colour,
+//! and is hatched while it is down. Partitions with the same owners are drawn side by side, because
+//! their numeric order would produce stripes.
 //!
-//! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a
-//! dash of one is a partition.
+//! A machine's arcs in one band are a single dashed SVG circle. Its path length is declared as 256,
+//! so a dash of length one is one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,28 +14,28 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_cluster::ring::{PartitionView, RingView};
 
-/// The radius for each owner that is drawn, from the outside.
+/// The radius of each owner's band, the outermost first.
 const BANDS: [&str; 3] = ["88", "76", "64"];
 
-/// Arcs of one look in one band.
+/// All arcs of one style in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arc {
     pub radius: &'static str,
-    /// Its colour, as a class.
+    /// The CSS classes that set the colour.
     pub class: String,
-
+    /// The value of `stroke-dasharray`.
     pub dashes: String,
 }
 
 /// How a machine is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Look {
+pub enum MachineStyle {
     Up { colour: &'static str },
     Down,
 }
 
-impl Look {
-    /// Its class in the style sheet.
+impl MachineStyle {
+    /// Returns the CSS class.
     pub fn class(self) -> String {
         match self {
             Self::Up { colour } => colour.to_owned(),
@@ -44,73 +44,81 @@ impl Look {
     }
 }
 
-/// One partition: what is pointed at.
+/// The clickable area of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wedge {
     pub id: u8,
-    /// Its owners and how it stands.
+    /// The tooltip, with the partition's owners and health.
     pub title: String,
-    /// Degrees, clockwise from the top.
+    /// The angle at which the wedge begins, clockwise from the top.
     pub degrees: String,
 }
 
-/// The drawing.
+/// The shapes of the ring diagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drawing {
     pub arcs: Vec<Arc>,
-    /// What needs a look, outside.
+    /// The outer arcs, which mark partitions that are moving, lack a copy or are unavailable.
     pub marks: Vec<Arc>,
     pub wedges: Vec<Wedge>,
 }
 
-/// The look of every machine that takes part, in order.
-pub fn looks(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Look> {
-    let look = |id: NodeId| {
+/// Returns the style of each machine in the ring.
+pub fn styles(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, MachineStyle> {
+    let style = |id: NodeId| {
         if live.contains(&id) {
-            Look::Up {
+            MachineStyle::Up {
                 colour: show::colour(id.0),
             }
         } else {
-            Look::Down
+            MachineStyle::Down
         }
     };
     ring.nodes
         .iter()
-        .map(|share| (share.id, look(share.id)))
+        .map(|share| (share.id, style(share.id)))
         .collect()
 }
 
-/// Draws a layout; where a machine is chosen, the others are pale.
+/// Draws the ring. If a machine is selected, all others are pale.
 pub fn draw(
     ring: &RingView,
-    looks: &BTreeMap<NodeId, Look>,
+    styles: &BTreeMap<NodeId, MachineStyle>,
     names: &BTreeMap<NodeId, String>,
-    chosen: Option<NodeId>,
+    selected: Option<NodeId>,
 ) -> Drawing {
     let mut arcs = Vec::new();
     let mut partitions: Vec<&PartitionView> = ring.partitions.iter().collect();
     partitions.sort_by_cached_key(|partition| owners(partition));
+
     for (band, radius) in BANDS.into_iter().enumerate() {
-        let mut of_look = BTreeMap::<(&str, Look), Vec<usize>>::new();
-        for (at, partition) in partitions.iter().copied().enumerate() {
-            if let Some((owner, comes)) = owners(partition).get(band).copied()
-                && let Some(look) = looks.get(&owner)
+        let mut positions_by_style = BTreeMap::<(&str, MachineStyle), Vec<usize>>::new();
+        for (position, partition) in partitions.iter().copied().enumerate() {
+            if let Some((owner, is_incoming)) = owners(partition).get(band).copied()
+                && let Some(style) = styles.get(&owner)
             {
-                let shade = match (chosen, comes) {
-                    (Some(chosen), _) if chosen != owner => " pale",
+                let shade = match (selected, is_incoming) {
+                    (Some(selected), _) if selected != owner => " pale",
                     (_, true) => " comes",
                     (_, false) => "",
                 };
-                of_look.entry((shade, *look)).or_default().push(at);
+                positions_by_style
+                    .entry((shade, *style))
+                    .or_default()
+                    .push(position);
             }
         }
-        arcs.extend(of_look.into_iter().map(|((shade, look), at)| Arc {
-            radius,
-            class: format!("{}{shade}", look.class()),
-
-            dashes: dashes(&at),
-        }));
+        arcs.extend(
+            positions_by_style
+                .into_iter()
+                .map(|((shade, style), positions)| Arc {
+                    radius,
+                    class: format!("{}{shade}", style.class()),
+                    dashes: dashes(&positions),
+                }),
+        );
     }
+
     Drawing {
         arcs,
         marks: marks(&partitions),
@@ -118,7 +126,8 @@ pub fn draw(
     }
 }
 
-/// Those who own it, and those who come while bands are free, by their numbers.
+/// Returns the owners to draw, sorted by id, each with whether it is incoming. Incoming owners get
+/// only the bands that the current ones leave free.
 fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
     let now = &partition.now.owners;
     let next = partition
@@ -130,45 +139,47 @@ fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
         .iter()
         .map(|owner| (*owner, false))
         .chain(next.map(|owner| (*owner, true)));
+
     let mut drawn: Vec<_> = all.take(BANDS.len()).collect();
     drawn.sort_unstable();
     drawn
 }
 
 fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
-    let mark = |class: &str, is: fn(&PartitionView) -> bool| {
+    let mark = |class: &str, predicate: fn(&PartitionView) -> bool| {
         let all = partitions
             .iter()
             .copied()
             .enumerate()
-            .filter(|(_, partition)| is(partition));
-        let at: Vec<usize> = all.map(|(at, _)| at).collect();
-        (!at.is_empty()).then(|| Arc {
+            .filter(|(_, partition)| predicate(partition));
+        let positions: Vec<usize> = all.map(|(position, _)| position).collect();
+        (!positions.is_empty()).then(|| Arc {
             radius: "97.5",
             class: class.to_owned(),
-            dashes: dashes(&at),
+            dashes: dashes(&positions),
         })
     };
+
     let moves = mark("moves", |partition| {
-        worst(partition) == "whole" && partition.next.is_some()
+        worst_health(partition) == "whole" && partition.next.is_some()
     });
-    let below = mark("below", |partition| worst(partition) == "below");
-    let lost = mark("lost", |partition| worst(partition) == "lost");
+    let below = mark("below", |partition| worst_health(partition) == "below");
+    let lost = mark("lost", |partition| worst_health(partition) == "lost");
     [moves, below, lost].into_iter().flatten().collect()
 }
 
-/// How a partition stands for the buckets for which it stands worst.
-pub fn worst(partition: &PartitionView) -> &'static str {
-    let either = [partition.strict.as_deref(), partition.weak.as_deref()];
+/// Returns the worst health of a partition over all buckets: `lost`, `below` or `whole`.
+pub fn worst_health(partition: &PartitionView) -> &'static str {
+    let healths = [partition.strict.as_deref(), partition.weak.as_deref()];
     ["lost", "below"]
         .into_iter()
-        .find(|word| either.contains(&Some(*word)))
+        .find(|health| healths.contains(&Some(*health)))
         .unwrap_or("whole")
 }
 
 fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
     let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
-    let wedge = |(at, partition): (usize, &PartitionView)| {
+    let wedge = |(position, partition): (usize, &PartitionView)| {
         let owners: Vec<_> = partition
             .now
             .owners
@@ -177,55 +188,61 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
             .map(name)
             .collect();
         let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
-        let more = match worst(partition) {
+
+        let suffix = match worst_health(partition) {
             "lost" => "; not available",
             "below" => "; a copy is missing",
             _ if partition.next.is_some() => "; being copied",
             _ => "",
         };
-        title.push_str(more);
+        title.push_str(suffix);
         Wedge {
             id: partition.id.0,
             title,
-            degrees: degrees(at),
+            degrees: degrees(position),
         }
     };
     partitions.iter().copied().enumerate().map(wedge).collect()
 }
 
-/// Where a partition begins: 360/256 degrees for each.
-fn degrees(at: usize) -> String {
-    let thousandths = at * 360_000 / PARTITIONS;
+/// Returns the angle at which a position begins. Each partition takes 360/256 degrees.
+fn degrees(position: usize) -> String {
+    let thousandths = position * 360_000 / PARTITIONS;
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// A dash for each run of neighbours, a gap between them; an even number of lengths that are 256 in
-/// all, so that they are not repeated otherwise. `at` is sorted.
-fn dashes(at: &[usize]) -> String {
+/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. It has an even
+/// number of lengths that add up to 256, so that SVG does not repeat the pattern. `positions` must
+/// be sorted.
+fn dashes(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut end = 0;
-    let mut rest = at;
-    let mut first = true;
+    let mut rest = positions;
+    let mut is_first = true;
+
     while let Some(&begin) = rest.first() {
         let run = rest
             .iter()
             .zip(begin..)
-            .take_while(|(at, expected)| **at == *expected)
+            .take_while(|(position, expected)| **position == *expected)
             .count();
-        if first && begin > 0 {
+
+        if is_first && begin > 0 {
             text.push('0');
         }
-        let gap = if first && begin == 0 {
+        let gap = if is_first && begin == 0 {
             String::new()
         } else {
             format!(" {} ", begin - end)
         };
         let _written = write!(text, "{gap}{run}");
+
         end = begin + run;
         rest = rest.get(run..).unwrap_or_default();
-        first = false;
+        is_first = false;
     }
+
     let _written = write!(text, " {}", PARTITIONS - end);
     text
 }
@@ -239,8 +256,8 @@ mod tests {
         assert_eq!(dashes(&[0, 1, 2, 9]), "3 6 1 246");
         assert_eq!(dashes(&[4, 5, 255]), "0 4 2 249 1 0");
         assert_eq!(dashes(&(0..256).collect::<Vec<_>>()), "256 0");
-        for at in [&[0, 1, 2, 9][..], &[4, 5, 255], &[255], &[0]] {
-            let lengths: Vec<usize> = dashes(at)
+        for positions in [&[0, 1, 2, 9][..], &[4, 5, 255], &[255], &[0]] {
+            let lengths: Vec<usize> = dashes(positions)
                 .split(' ')
                 .map(|length| length.parse().unwrap())
                 .collect();

@@ -1,5 +1,5 @@
-//! *What if…* on the page of the ring: a machine is added, lost, or gets another share. The
-//! question is in the address, so that it can be sent to somebody; nothing changes.
+//! The *What if…* panel of the ring page. It simulates a machine that is added, lost or given
+//! another share, and changes nothing. The scenario is in the URL, so that it can be shared.
 
 use crate::show;
 use ringfort_base::id::NodeId;
@@ -12,26 +12,27 @@ use ringfort_proto::cluster::ring::layout::Candidate;
 use ringfort_proto::cluster::ring::survives::Survives;
 use ringfort_proto::cluster::ring::what_if::{Change, Outcome};
 
-/// What a question consists of.
+/// The query parameters that describe a scenario.
 pub const PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];
 
-/// The panel.
+/// The fields of the panel's form, and the result of the simulation.
 pub struct WhatIf {
-    pub what: String,
+    /// The kind of change: `added`, `lost` or `share`.
+    pub change_kind: String,
     pub machine: NodeId,
     pub zone: String,
     pub share: u32,
-    /// Those that own something, with their names.
+    /// The machines that own partitions, with their names, zones and weights.
     pub machines: Vec<(NodeId, String, Candidate)>,
-    /// Whether anything was asked.
-    pub is_asked: bool,
+    /// Whether the URL describes a scenario.
+    pub is_requested: bool,
     pub outcome: Option<Outcome>,
 }
 
 impl WhatIf {
-    /// What a query asks.
+    /// Parses the scenario from a URL's query, and simulates it.
     pub fn of(node: &Node, query: &Query) -> Result<Self, Problem> {
-        let what = query.text("if")?.unwrap_or("lost").to_owned();
+        let change_kind = query.text("if")?.unwrap_or("lost").to_owned();
         let zone = query.text("zone")?.unwrap_or("default").to_owned();
         if zone.len() > NAME_BYTES_MAX {
             return Err(bad_parameter(
@@ -39,14 +40,16 @@ impl WhatIf {
                 format!("at most {NAME_BYTES_MAX} bytes"),
             ));
         }
+
         let share = query.number("share")?.unwrap_or(NODE_WEIGHT_DEFAULT);
         if share > NODE_WEIGHT_MAX {
             return Err(bad_parameter("share", format!("0 to {NODE_WEIGHT_MAX}")));
         }
+
         let machines = node.ring.owners_with_shares();
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
         let machine = query.number("machine")?.map_or(first, NodeId);
-        let change = match what.as_str() {
+        let change = match change_kind.as_str() {
             "added" => Change::Join(Candidate {
                 zone: zone.clone(),
                 weight: share,
@@ -55,27 +58,29 @@ impl WhatIf {
             "share" => Change::Weigh(machine, share),
             _ => return Err(bad_parameter("if", "not one of: added, lost, share")),
         };
-        let is_asked = query.text("if")?.is_some();
-        let outcome = is_asked.then(|| node.ring.what_if(&change)).flatten();
+
+        let is_requested = query.text("if")?.is_some();
+        let outcome = if is_requested {
+            node.ring.what_if(&change)
+        } else {
+            None
+        };
         Ok(Self {
-            what,
+            change_kind,
             machine,
             zone,
             share,
             machines,
-            is_asked,
+            is_requested,
             outcome,
         })
     }
 }
 
-/// How many machines may be lost.
+/// Describes how many machines the cluster can lose.
 pub fn machines(survives: &Survives) -> String {
-    match survives
-        .strict
-        .or(survives.weak)
-        .and_then(|margins| margins.machines.left)
-    {
+    let margins = survives.strict.or(survives.weak);
+    match margins.and_then(|margins| margins.machines.left) {
         None => "none: some requests would be refused".to_owned(),
         Some(0) => "no machine".to_owned(),
         Some(left) => format!("any {}", show::plural(left as u64, "machine", "machines")),

@@ -64,7 +64,7 @@ pub(super) fn routes() -> Vec<Route> {
             one::replace,
         ),
         Route::post(
-            one::SUCCESSOR,
+            one::INVITE_REPLACEMENT,
             Need::Admin,
             "Create a replacement's join command, shown only once",
             one::invite,

@@ -14,7 +14,12 @@ pub(super) fn routes() -> Vec<Route> {
             "Events that keep an open page live",
             live::stream,
         ),
-        Route::get("/sign-in", Need::Nothing, "Sign-in form", login::ask),
+        Route::get(
+            "/sign-in",
+            Need::Nothing,
+            "Sign-in form",
+            login::sign_in_form,
+        ),
         Route::post(
             "/sign-in",
             Need::Nothing,
@@ -56,7 +61,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/claim",
             Need::Nothing,
             "Form for creating the first user",
-            login::ask_claim,
+            login::claim_form,
         ),
         Route::post(
             "/claim",
@@ -152,7 +157,7 @@ pub(super) fn routes() -> Vec<Route> {
             support::PATH,
             Need::Observe,
             "Create a support bundle",
-            support::make,
+            support::create,
         ),
         Route::post(
             support::SEND,

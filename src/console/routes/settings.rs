@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
             users::LINK,
             Need::Admin,
             "Create a one-time sign-in link",
-            users::make_link,
+            users::create_link,
         ),
         Route::post(users::REMOVE, Need::Admin, "Remove a user", users::remove),
         Route::get("/settings/tokens", Need::Admin, "All tokens", tokens::list),

@@ -16,9 +16,10 @@ use ringfort_runtime::program::{COMMIT, TARGET};
 
 #[derive(Template)]
 #[template(path = "settings/about.html")]
-struct About {
+struct AboutPage {
     page: Page,
-    /// Name, version and licence. `None` without a bill of materials.
+    /// The name, version and licence of each component, or `None` if the build has no bill of
+    /// materials.
     components: Option<Vec<[String; 3]>>,
 }
 
@@ -34,34 +35,30 @@ fn components() -> Option<Vec<[String; 3]>> {
         };
         ["/name", "/version", "/licenses/0/expression"].map(text)
     };
-    Some(
-        bill.get("components")?
-            .as_array()?
-            .iter()
-            .map(row)
-            .collect(),
-    )
+
+    let components = bill.get("components")?.as_array()?;
+    Some(components.iter().map(row).collect())
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    page::render(&About {
+    page::render(&AboutPage {
         page: Page::new(&node, &visit, Section::Settings, "About"),
         components: components(),
     })
 }
 
 pub async fn bill_of_materials() -> Answer {
-    file(
+    file_response(
         "application/vnd.cyclonedx+json",
         legal::bill_of_materials(TARGET),
     )
 }
 
 pub async fn notices() -> Answer {
-    file("text/plain; charset=utf-8", legal::notices(TARGET))
+    file_response("text/plain; charset=utf-8", legal::notices(TARGET))
 }
 
-fn file(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> Answer {
+fn file_response(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> Answer {
     let bytes = bytes
         .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_such_asset", legal::MISSING))?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())

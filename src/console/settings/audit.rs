@@ -1,4 +1,4 @@
-//! `/settings/audit`: who changed what, newest first.
+//! `/settings/audit`: the audit log, newest entry first.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,30 +11,31 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::{AuditEntryView, Chain, Via};
 
-/// Entries on one page: a screen or two.
-const ENTRIES: usize = 50;
+/// This many entries fill one or two screens.
+const ENTRIES_PER_PAGE: usize = 50;
 
 #[derive(Template)]
 #[template(path = "settings/audit.html")]
-struct Audit {
+struct AuditPage {
     page: Page,
     chain: Chain,
     entries: Vec<AuditEntryView>,
-    holds: bool,
-    /// The page of older entries ends before this one; none where this is the last page.
+    /// Whether the hash chain of the entries is intact.
+    is_intact: bool,
+    /// The `before` parameter of the page with older entries, or `None` if this is the last page.
     older: Option<u64>,
-    first_page: bool,
+    is_first_page: bool,
     kept_from: u64,
     head_hash: String,
 }
 
-impl Audit {
-    fn here(&self) -> &'static str {
+impl AuditPage {
+    fn newest_url(&self) -> &'static str {
         path(self.chain)
     }
 }
 
-/// How somebody came in, for people.
+/// Returns the label for how a caller was authenticated.
 pub fn via(via: &Via) -> &'static str {
     match via {
         Via::Local => "on the machine",
@@ -44,7 +45,7 @@ pub fn via(via: &Via) -> &'static str {
     }
 }
 
-/// Where a chain is shown.
+/// Returns the URL of a chain's newest entries.
 pub fn path(chain: Chain) -> &'static str {
     match chain {
         Chain::All => "/settings/audit?chain=all",
@@ -59,11 +60,15 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let chain = chain
         .ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
     let before = query.number::<u64>("before")?;
+
     let end = before
         .unwrap_or(u64::MAX)
         .min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
-    let after = end.saturating_sub(1).saturating_sub(ENTRIES as u64);
-    let found = node.access.audit(chain, after, ENTRIES);
+    let after = end
+        .saturating_sub(1)
+        .saturating_sub(ENTRIES_PER_PAGE as u64);
+    let found = node.access.audit(chain, after, ENTRIES_PER_PAGE);
+
     let kept_from = found.anchor.seq.saturating_add(1);
     let entries: Vec<AuditEntryView> = found
         .entries
@@ -75,17 +80,18 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .last()
         .map(|oldest| oldest.seq)
         .filter(|oldest| *oldest > kept_from);
-    let holds = node.access.audit_holds(chain);
+
+    let is_intact = node.access.audit_holds(chain);
     let page = Page::new(&node, &visit, Section::Settings, "Audit");
-    let first_page = before.is_none();
+    let is_first_page = before.is_none();
     let head_hash = found.head.hash;
-    let audit = Audit {
+    let audit = AuditPage {
         page,
         chain,
         entries,
-        holds,
+        is_intact,
         older,
-        first_page,
+        is_first_page,
         kept_from,
         head_hash,
     };

@@ -1,4 +1,5 @@
-//! `/settings/backups`: automatic backups of all machines, a backup now, and the restore.
+//! `/settings/backups`: sets up and lists the automatic backups of all machines, downloads a
+//! backup, and restores one.
 
 use crate::advice;
 use crate::form;
@@ -9,7 +10,7 @@ use axum::http::Uri;
 use ringfort_backup::coverage::CoverageView;
 use ringfort_backup::view::MachineBackups;
 
-use super::shared::{Forms, Outcome};
+use super::shared::{SaveResult, SettingsForms};
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
@@ -30,9 +31,9 @@ pub const PROGRESS: &str = "/settings/backups/progress";
 
 #[derive(Template)]
 #[template(path = "settings/backups.html")]
-pub(super) struct Backups {
+pub(super) struct BackupsPage {
     page: Page,
-    forms: Forms,
+    forms: SettingsForms,
     machines: Vec<MachineBackups>,
     restored: Option<RestoreReport>,
     /// `None` if S3 is not set up, or cannot be listed.
@@ -46,7 +47,7 @@ pub(super) struct Backups {
 
 #[derive(Template)]
 #[template(path = "settings/backup_progress.html")]
-struct Progress {
+struct ProgressPage {
     page: Page,
     machines: Vec<MachineBackups>,
     is_running: bool,
@@ -55,9 +56,9 @@ struct Progress {
     failure: Option<String>,
 }
 
-impl Backups {
-    pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
-        // The forms name the machines that do not answer.
+impl BackupsPage {
+    pub(super) async fn of(node: &Node, visit: &Visit, forms: SettingsForms) -> Self {
+        // The settings forms already name the machines that do not respond.
         let ((machines, _), listed) = tokio::join!(
             node.backups.cluster_status(),
             Box::pin(node.s3_backups.list())
@@ -97,22 +98,26 @@ impl Backups {
 
     fn has_listed_backups(&self) -> bool {
         self.in_s3.iter().any(|all| !all.is_empty())
-            || self.machines.iter().any(|it| !it.backups.is_empty())
+            || self
+                .machines
+                .iter()
+                .any(|machine| !machine.backups.is_empty())
     }
 
-    /// A machine hands out only its own files. The browser is signed in only where it is now.
+    /// Returns the download URL of a backup on this machine. Backups on other machines get none,
+    /// because a machine serves only its own files and the browser is signed in only on this one.
     fn link(&self, machine: &MachineBackups, file: &str) -> Option<String> {
         (machine.machine == self.page.node).then(|| format!("{DOWNLOAD}?name={file}"))
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let forms = Forms::of(&node, &visit, PATH, Outcome::of(&uri)?).await;
-    page::render(&Backups::of(&node, &visit, forms).await)
+    let forms = SettingsForms::of(&node, &visit, PATH, SaveResult::of(&uri)?).await;
+    page::render(&BackupsPage::of(&node, &visit, forms).await)
 }
 
-/// Sends a stored backup, or without a name a new one. Unlike in the API, a refusal is shown on the
-/// page.
+/// Downloads the stored backup that `?name=` names, or else a new one. Unlike in the API, a refusal
+/// is shown on the page.
 pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
         (
@@ -123,6 +128,7 @@ pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
         let backup = node.backups.start_backup(&visit.caller).await?;
         (backup.name, backup.pieces)
     };
+
     Ok(attachment::stream(
         &name,
         "application/octet-stream",
@@ -134,15 +140,16 @@ pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
     let detached = node.backups.detached_restore();
     let (machines, _) = node.backups.cluster_status().await;
     let is_running = matches!(detached, Some(DetachedRestore::Running))
-        || machines.iter().any(|it| !it.running.is_empty());
+        || machines.iter().any(|machine| !machine.running.is_empty());
 
     let (restored, failure) = match detached {
         Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
-        Some(DetachedRestore::Ended(Err(why))) => (None, Some(advice::sentence(&why))),
+        Some(DetachedRestore::Ended(Err(error))) => (None, Some(advice::sentence(&error))),
         Some(DetachedRestore::Running) | None => (None, None),
     };
+
     let page = Page::live(&node, &visit, Section::Settings, "Backups");
-    page::render(&Progress {
+    page::render(&ProgressPage {
         page,
         machines,
         is_running,
@@ -182,15 +189,17 @@ pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload:
         .backups
         .begin_restore(&visit.caller, options, upload.file())
         .await?;
-    let report = Box::pin(quietly(|to| restore.run(to))).await?;
-    let forms = Forms::of(&node, &visit, PATH, Outcome::default()).await;
-    page::render(&Backups {
+    let report = Box::pin(quietly(|progress| restore.run(progress))).await?;
+
+    let forms = SettingsForms::of(&node, &visit, PATH, SaveResult::default()).await;
+    page::render(&BackupsPage {
         restored: Some(report),
-        ..Backups::of(&node, &visit, forms).await
+        ..BackupsPage::of(&node, &visit, forms).await
     })
 }
 
-/// `listed` is the name of a machine's backup, or `s3/NAME`.
+/// Restores a backup from the page's list. `listed` is the name of a machine's backup, or
+/// `s3/NAME`.
 async fn restore_listed(
     node: Node,
     caller: Caller,
@@ -199,14 +208,15 @@ async fn restore_listed(
 ) -> Result<RestoreReport, NodeError> {
     match listed.strip_prefix("s3/") {
         Some(name) => {
-            Box::pin(quietly(|to| {
-                node.s3_backups.restore(&caller, name, options, to)
+            Box::pin(quietly(|progress| {
+                node.s3_backups.restore(&caller, name, options, progress)
             }))
             .await
         }
         None => {
-            Box::pin(quietly(|to| {
-                node.backups.restore_listed(&caller, &listed, options, to)
+            Box::pin(quietly(|progress| {
+                node.backups
+                    .restore_listed(&caller, &listed, options, progress)
             }))
             .await
         }

@@ -1,5 +1,5 @@
-//! `/settings/certificates`: the authority of the cluster, and the certificate of this machine with
-//! its upload.
+//! `/settings/certificates`: shows and replaces the cluster's certificate authority and this
+//! machine's certificate.
 
 use askama::Template;
 use axum::extract::State;
@@ -34,14 +34,14 @@ const DONE: [(&str, &str); 2] = [
 
 #[derive(Template)]
 #[template(path = "settings/certificates.html")]
-struct Certificates {
+struct CertificatesPage {
     page: Page,
     authority: AuthorityStatus,
-    certificate: Option<Shown>,
+    certificate: Option<CertificateDetails>,
     done: &'static str,
 }
 
-struct Shown {
+struct CertificateDetails {
     view: CertificateView,
     from: String,
     until: String,
@@ -49,31 +49,33 @@ struct Shown {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let shown = |view: CertificateView| Shown {
+    let details = |view: CertificateView| CertificateDetails {
         from: time::rfc3339(view.not_before_ms),
         until: time::rfc3339(view.not_after_ms),
         warning: view.warning(WallTime::now().as_millis()),
         view,
     };
-    let certificates = Certificates {
+
+    let certificates = CertificatesPage {
         page: Page::live(&node, &visit, Section::Settings, "Certificates"),
         authority: node.trust.status(),
-        certificate: node.configuration.now().certificate.clone().map(shown),
+        certificate: node.configuration.now().certificate.clone().map(details),
         done: page::done(&uri, &DONE)?,
     };
     std::future::ready(page::render(&certificates)).await
 }
 
 pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
-    let broken =
+    let body_error =
         |error| Problem::bad_request("body_broken", format!("{error}; nothing was changed"));
-    let mut pieces = upload.file();
+
+    let mut chunks = upload.file();
     let mut certificate = Vec::new();
     // A longer file is refused, so the rest need not be read.
     while certificate.len() <= PEM_BYTES_MAX
-        && let Some(piece) = pieces.recv().await
+        && let Some(chunk) = chunks.recv().await
     {
-        certificate.extend(piece.map_err(broken)?);
+        certificate.extend(chunk.map_err(body_error)?);
     }
 
     node.uploads

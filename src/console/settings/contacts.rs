@@ -9,14 +9,14 @@ use ringfort_node::Node;
 
 #[derive(Template)]
 #[template(path = "settings/contacts.html")]
-struct Contacts {
+struct ContactsPage {
     page: Page,
     list: ContactList,
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let list = node.contacts.of_all().await;
-    page::render(&Contacts {
+    page::render(&ContactsPage {
         page: Page::new(&node, &visit, Section::Settings, "Outgoing"),
         list,
     })

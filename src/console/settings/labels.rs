@@ -1,4 +1,5 @@
-//! What the console calls the settings of the cluster, and on which page each group stands.
+//! The console's labels for the cluster's settings, and the page on which each group of them
+//! appears.
 
 pub const MAIL: &str = "/settings/mail";
 pub const VENDOR: &str = "/settings/vendor";
@@ -8,7 +9,7 @@ pub const SIGN_ON: &str = "/settings/sign-on";
 pub struct GroupLabel {
     pub name: &'static str,
     pub path: &'static str,
-    /// The title of that page.
+    /// The title of the page at `path`.
     pub page: &'static str,
     pub title: &'static str,
     pub about: &'static str,
@@ -115,7 +116,7 @@ pub static GROUPS: [GroupLabel; 14] = [
     },
 ];
 
-/// Key, label and hint.
+/// The key, label and hint of each setting.
 const FIELDS: [(&str, &str, &str); 57] = [
     (
         "backup_dir",
@@ -372,7 +373,8 @@ const FIELDS: [(&str, &str, &str); 57] = [
     ),
 ];
 
-/// The label of a key and its hint. The hint of a key for the owner is the form of its value.
+/// Returns the label and the hint of a setting. For a setting that only the machine owner can
+/// change, the hint is the syntax of its value.
 pub fn field(key: &str) -> (&'static str, &'static str) {
     FIELDS
         .iter()
@@ -380,16 +382,18 @@ pub fn field(key: &str) -> (&'static str, &'static str) {
         .map_or(("", ""), |(_, label, hint)| (label, hint))
 }
 
-/// A message that begins with a key, with its label instead.
-pub fn in_text(message: &str) -> String {
-    let labelled = message
-        .split_once(": ")
-        .map(|(key, rest)| (field(key).0, rest))
-        .filter(|(label, _)| !label.is_empty());
-    labelled.map_or_else(
-        || message.to_owned(),
-        |(label, rest)| format!("{label}: {rest}"),
-    )
+/// Replaces the key at the start of a message with its label.
+pub fn replace_key_with_label(message: &str) -> String {
+    let Some((key, rest)) = message.split_once(": ") else {
+        return message.to_owned();
+    };
+
+    let (label, _) = field(key);
+    if label.is_empty() {
+        message.to_owned()
+    } else {
+        format!("{label}: {rest}")
+    }
 }
 
 #[cfg(test)]

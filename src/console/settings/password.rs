@@ -1,4 +1,4 @@
-//! `/settings/password`: one's own password, for everyone who is signed in, whatever they may do.
+//! `/settings/password`: lets any signed-in user change their own password, whatever their scopes.
 
 use askama::Template;
 use axum::extract::State;
@@ -20,31 +20,32 @@ pub const PATH: &str = "/settings/password";
 enum Credential {
     Password,
     Links,
-    /// No person: nothing to change.
+    /// The caller is not a signed-in user, and so has no password to change.
     Token,
 }
 
 #[derive(Template)]
 #[template(path = "settings/password.html")]
-struct OwnPassword {
+struct PasswordPage {
     page: Page,
-    means: Credential,
+    credential: Credential,
     uses_app: bool,
     done: &'static str,
 }
 
-impl OwnPassword {
+impl PasswordPage {
     fn new(node: &Node, visit: &Visit) -> Self {
-        let means = match visit.caller.via {
+        let credential = match visit.caller.via {
             Via::Session if node.access.has_password(&visit.caller.name) => Credential::Password,
             Via::Session => Credential::Links,
             Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
+
         let page = Page::new(node, visit, Section::Settings, "Your password");
         let uses_app = visit.caller.scopes.iter().any(|scope| scope.is_for_pages());
         Self {
             page,
-            means,
+            credential,
             uses_app,
             done: "",
         }
@@ -55,23 +56,25 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let changed =
         "Your password is changed. You stay signed in here; your other browsers are signed out.";
     let done = page::done(&uri, &[("changed", changed)])?;
-    std::future::ready(page::render(&OwnPassword {
+    std::future::ready(page::render(&PasswordPage {
         done,
-        ..OwnPassword::new(&node, &visit)
+        ..PasswordPage::new(&node, &visit)
     }))
     .await
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let current = Redacted::new(form.text("current").to_owned());
-    let changed = node
+    let session = node
         .access
-        .change_own_password(&visit.caller, current, login::repeated(&form)?)
-        .await;
+        .change_own_password(&visit.caller, current, login::confirmed_password(&form)?)
+        .await
+        .map_err(Problem::from)?;
+
     Ok(login::signed_in(
         &node,
         &visit,
-        &changed.map_err(Problem::from)?,
+        &session,
         "/settings/password?done=changed",
     ))
 }

@@ -12,12 +12,12 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
 
-/// Has the configuration read anew.
+/// The action that reloads the configuration file.
 pub const RELOAD: &str = "/settings/configuration/reload";
 
 #[derive(Template)]
 #[template(path = "settings/configuration.html")]
-struct Configuration {
+struct ConfigurationPage {
     page: Page,
     settings: Arc<Settings>,
     may_reload: bool,
@@ -25,7 +25,7 @@ struct Configuration {
 }
 
 pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let configuration = Configuration {
+    let configuration = ConfigurationPage {
         page: Page::new(&node, &visit, Section::Settings, "Configuration"),
         settings: node.configuration.now(),
         may_reload: visit.caller.may(Need::Admin),

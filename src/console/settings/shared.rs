@@ -27,36 +27,37 @@ use ringfort_runtime::settings::shared::SettingView;
 const GROUP_PARAM: Param = Param::from_pattern(CHANGE);
 
 pub const CHANGE: &str = "/settings/shared/{group}";
-/// The longest value with every byte escaped, and the short ones beside it.
+/// The size limit of these forms. It fits the longest value with every byte escaped, and the short
+/// values beside it.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// The forms of one page.
 #[derive(Template)]
 #[template(path = "settings/forms.html")]
-pub struct Forms {
+pub struct SettingsForms {
     groups: Vec<&'static GroupLabel>,
     settings: Vec<SettingView>,
     unanswered: Vec<Unanswered>,
     machines: usize,
     may_change: bool,
-    outcome: Outcome,
+    outcome: SaveResult,
 }
 
-/// What came of the form that was sent.
+/// The success message or the test results of a submitted form.
 #[derive(Default)]
-pub struct Outcome {
+pub struct SaveResult {
     done: &'static str,
     trials: Vec<Trial>,
 }
 
 #[derive(Template)]
 #[template(path = "settings/shared.html")]
-struct Whole {
+struct SettingsPage {
     page: Page,
-    forms: Forms,
+    forms: SettingsForms,
 }
 
-impl Outcome {
+impl SaveResult {
     pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
         Ok(Self {
             done: page::done(
@@ -71,8 +72,8 @@ impl Outcome {
     }
 }
 
-impl Forms {
-    pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Self {
+impl SettingsForms {
+    pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: SaveResult) -> Self {
         let view = node.configuration.view().await;
         Self {
             groups: labels::GROUPS
@@ -101,13 +102,13 @@ impl Forms {
         self.groups.len() == 1 && (is_unset || has_failed)
     }
 
-    /// A value that every machine overrides would change nothing.
+    /// Whether every machine overrides the setting, so that changing it would have no effect.
     fn is_locked(&self, setting: &SettingView) -> bool {
         setting.locked.len() >= self.machines
     }
 }
 
-/// The page of the form that has this action.
+/// Returns the path of the page that contains the form with this action.
 pub fn page_of_action(action: &str) -> Option<&'static str> {
     let name = action.strip_prefix(CHANGE.trim_end_matches("{group}"))?;
     labels::GROUPS
@@ -116,24 +117,26 @@ pub fn page_of_action(action: &str) -> Option<&'static str> {
         .map(|group| group.path)
 }
 
-/// `GET` of a page that has nothing but forms.
+/// Shows a page that consists only of settings forms.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    draw(&node, &visit, uri.path(), Outcome::of(&uri)?).await
+    render_page(&node, &visit, uri.path(), SaveResult::of(&uri)?).await
 }
 
-async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Answer {
-    let forms = Forms::of(node, visit, path, outcome).await;
+async fn render_page(node: &Node, visit: &Visit, path: &str, outcome: SaveResult) -> Answer {
+    let forms = SettingsForms::of(node, visit, path, outcome).await;
     if path == backups::PATH {
-        return page::render(&backups::Backups::of(node, visit, forms).await);
+        return page::render(&backups::BackupsPage::of(node, visit, forms).await);
     }
+
     let title = forms.groups.first().map_or("", |group| group.page);
-    page::render(&Whole {
+    page::render(&SettingsPage {
         page: Page::new(node, visit, Section::Settings, title),
         forms,
     })
 }
 
-/// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
+/// `POST /settings/shared/{group}`: saves a group of settings, and tests it if the user pressed the
+/// test button.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = GROUP_PARAM.extract(&uri)?;
     let group = labels::GROUPS
@@ -143,23 +146,25 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             what: "group of settings",
             name,
         })?;
+
     let saved = save(&node, &visit, group.name, &form).await;
     saved.map_err(|problem| Problem {
-        detail: labels::in_text(&problem.detail),
+        detail: labels::replace_key_with_label(&problem.detail),
         ..problem
     })?;
+
     if form.text("do") != "test" {
         return Ok(page::see_other(&format!("{}?done=saved", group.path)));
     }
 
     let trials = Box::pin(node.trials.on_all(&visit.caller, group.name)).await?;
-    draw(
+    render_page(
         &node,
         &visit,
         group.path,
-        Outcome {
+        SaveResult {
             trials,
-            ..Outcome::default()
+            ..SaveResult::default()
         },
     )
     .await
@@ -168,8 +173,11 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
     node.control.catch_up_if_possible().await;
     let stored = node.control.state().sections.settings.clone();
+
     let mut changes = Vec::new();
-    for (key, _) in shared::keys().filter(|(_, of)| of.name == group && *of != GUARDS) {
+    for (key, _) in
+        shared::keys().filter(|(_, key_group)| key_group.name == group && *key_group != GUARDS)
+    {
         let Some(typed) = form.all(key).next() else {
             continue;
         };
@@ -177,10 +185,11 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             _ if shared::is_password(key) => {
                 !typed.is_empty() || !form.text("no_password").is_empty()
             }
-            // Somebody may have changed it since the check for a stale form.
+            // Do not write an untouched field, because somebody may have changed it since the check
+            // for a stale form.
             _ if stale::is_untouched(form, key) => false,
-            // The form showed the value without its secrets. If it comes back so, it stays as it
-            // is.
+            // The form showed the value without its secrets. If it comes back unchanged, keep the
+            // stored value with its secrets.
             _ => {
                 let shown = stored
                     .get(key)
@@ -189,18 +198,22 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
                 !is_same_text(typed.trim(), shown.trim())
             }
         };
-        changes.extend(is_changed.then_some((key, typed)));
+        if is_changed {
+            changes.push((key, typed));
+        }
     }
-    let set = changes
+
+    // A stored password belongs to one server, so a change of the server needs a new password.
+    let non_empty = changes
         .iter()
         .filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
-    let set = set
+    let new_values = non_empty
         .map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned()))))
         .collect();
     if let Some(key) =
-        secrets::dropped_passwords(&stored, &set, visit.caller.may(Need::Owner)).pop()
+        secrets::dropped_passwords(&stored, &new_values, visit.caller.may(Need::Owner)).pop()
     {
-        let old = match key {
+        let server_kind = match key {
             MAIL_PASSWORD => "relay and its authority",
             S3_SECRET => "address",
             _ => "issuer",
@@ -211,11 +224,12 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             "password"
         };
         let detail = format!(
-            "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing \
+            "the stored {secret} is for the old {server_kind}; type the {secret} for the new one, or remove it; nothing \
              was changed"
         );
         return Err(Problem::unprocessable("password_needed", detail).in_field(key));
     }
+
     if !changes.is_empty() {
         node.configuration.set(&visit.caller, &changes).await?;
     }

@@ -1,4 +1,4 @@
-//! `/settings`: what is set up on this machine and what is not, each with the way to its form.
+//! `/settings`: shows which features are set up on this machine, each with a link to its form.
 
 use std::sync::Arc;
 
@@ -13,13 +13,14 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
 
+/// A feature that can be set up, as the settings page shows it.
 struct Card {
     title: &'static str,
     about: &'static str,
     path: &'static str,
-    /// What its page needs.
+    /// The access that the feature's page requires.
     need: Need,
-    /// It is set up if one of these has a value.
+    /// The feature counts as set up if one of these settings has a value.
     keys: &'static [&'static str],
 }
 
@@ -103,7 +104,8 @@ static CARDS: [Card; 11] = [
     },
 ];
 
-/// The pages that have nothing to set up: a title, what it is for, its path, and what it needs.
+/// The pages that have nothing to set up, each with its title, description, path and required
+/// access.
 static PAGES: [(&str, &str, &str, Need); 6] = [
     (
         "Updates",
@@ -145,18 +147,19 @@ static PAGES: [(&str, &str, &str, Need); 6] = [
 
 #[derive(Template)]
 #[template(path = "settings/summary.html")]
-struct Summary {
+struct SummaryPage {
     page: Page,
     cards: Vec<&'static Card>,
     settings: Arc<Settings>,
 }
 
-impl Summary {
+impl SummaryPage {
     fn value(&self, card: &Card) -> Option<&str> {
-        // Recipients without a relay get nothing.
+        // Mail is not set up without a relay, even if it has recipients.
         if card.path == labels::MAIL && self.settings.configured().mail.is_none() {
             return None;
         }
+
         let entries = self
             .settings
             .config
@@ -165,6 +168,7 @@ impl Summary {
         let value = entries
             .map(|entry| entry.value.as_str())
             .find(|value| !["", BACKUPS_OFF].contains(value));
+
         let has_default = card.path == super::backups::PATH && self.settings.backups.is_some();
         value.or(has_default.then_some("In the data directory"))
     }
@@ -183,7 +187,7 @@ pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
         .iter()
         .filter(|card| visit.caller.may(card.need))
         .collect();
-    std::future::ready(page::render(&Summary {
+    std::future::ready(page::render(&SummaryPage {
         page,
         cards,
         settings: node.configuration.now(),

@@ -1,4 +1,5 @@
-//! `/settings/tokens`: what devices and programs show with each request.
+//! `/settings/tokens`: lists, creates and removes the tokens with which devices and programs
+//! authenticate.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,24 +12,22 @@ use ringfort_admin::access::TokenView;
 use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::WallTime;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::rights::{Area, Rights, Subject};
-use ringfort_runtime::error::NodeError;
-
-use ringfort_http::path::Param;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::error::NodeError;
 
 const TOKEN_PARAM: Param = Param::from_pattern(ONE);
 
 /// One token's page, as axum matches it.
 pub const ONE: &str = "/settings/tokens/{id}";
-/// Removes it.
+/// The action that removes a token.
 pub const REMOVE: &str = "/settings/tokens/{id}/remove";
 
-/// How long a token may be good for, in words of the form; the first is the choice unless another
-/// is made.
+/// The lifetimes that the form offers, each as a value and a label. The first is the default.
 pub const LIFETIMES: [(&str, &str); 4] = [
     ("365d", "A year"),
     ("90d", "90 days"),
@@ -36,40 +35,40 @@ pub const LIFETIMES: [(&str, &str); 4] = [
     ("", "Until it is removed"),
 ];
 
-/// Buckets that the form names: more would bury the fields below.
+/// The most buckets that the form lists. More would push the following fields out of view.
 pub const BUCKETS_OFFERED: usize = 30;
 
 #[derive(Template)]
 #[template(path = "settings/tokens.html")]
-struct Tokens {
+struct TokensPage {
     page: Page,
     tokens: Vec<TokenView>,
-    /// Of the token that was just made.
+    /// The name of the token that was just created.
     name: String,
     done: &'static str,
     secret: Option<Redacted<String>>,
-    /// A command that uses it.
-    try_it: String,
+    /// An example command that uses the new token.
+    example_command: String,
     buckets: Vec<String>,
-    /// Of what the new token names and does not open.
+    /// Warnings about resources that the new token names but does not give access to.
     warnings: Vec<String>,
 }
 
 #[derive(Template)]
 #[template(path = "settings/token.html")]
-struct OneToken {
+struct TokenPage {
     page: Page,
     token: TokenView,
 }
 
-fn blank(node: &Node, visit: &Visit) -> Tokens {
-    Tokens {
+fn new_page(node: &Node, visit: &Visit) -> TokensPage {
+    TokensPage {
         page: Page::new(node, visit, Section::Settings, "Tokens"),
         tokens: node.access.tokens(),
         name: String::new(),
         done: "",
         secret: None,
-        try_it: String::new(),
+        example_command: String::new(),
         buckets: node
             .control
             .buckets()
@@ -88,14 +87,14 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             "The token is removed; it opens nothing any more.",
         )],
     )?;
-    std::future::ready(page::render(&Tokens {
+    std::future::ready(page::render(&TokensPage {
         done,
-        ..blank(&node, &visit)
+        ..new_page(&node, &visit)
     }))
     .await
 }
 
-/// `POST /settings/tokens`: the page shows the secret once.
+/// `POST /settings/tokens`: creates a token, and shows its secret once.
 pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").to_owned();
     let only = form
@@ -105,30 +104,34 @@ pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
         .filter(|line| !line.is_empty());
     let rights = Rights::new(settings::scopes(&form)?, only)
         .map_err(|reason| form::invalid("only", reason))?;
+
     let (_, secret) = node
         .access
         .add_token(&visit.caller, &name, rights.clone(), ttl_ms(&form)?)
         .await?;
 
-    let try_it = first_use(&node, &rights);
+    let example_command = example_commands(&node, &rights);
     let warnings = node.control.state().warnings_of_token(&rights);
-    page::render(&Tokens {
+    page::render(&TokensPage {
         name,
         secret: Some(secret),
-        try_it,
+        example_command,
         warnings,
-        ..blank(&node, &visit)
+        ..new_page(&node, &visit)
     })
 }
 
-/// A time wins over the list of lifetimes, in which something is always chosen.
+/// Returns the lifetime of a new token, or `None` if it never expires. An explicit end time
+/// overrides the list of lifetimes, which always has a selection.
 fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     let Some(until) = form.period("until")? else {
         let lifetime = form.text("lifetime");
-        return (!lifetime.is_empty())
-            .then(|| query::ttl_ms("lifetime", lifetime))
-            .transpose();
+        if lifetime.is_empty() {
+            return Ok(None);
+        }
+        return query::ttl_ms("lifetime", lifetime).map(Some);
     };
+
     let ttl_ms = until.last_ms.saturating_sub(WallTime::now().as_millis());
     if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
         return Err(form::invalid(
@@ -139,38 +142,42 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     Ok(Some(ttl_ms))
 }
 
-/// Stores a value where the token may, and reads it; one that only reads lists keys.
-fn first_use(node: &Node, rights: &Rights) -> String {
+/// Builds example commands for a new token. They write a key that the token may write, and read it
+/// back if it may. For a token that cannot write, they list keys.
+fn example_commands(node: &Node, rights: &Rights) -> String {
     match rights.only.first().map(Area::subject) {
         Some(Subject::Document(name)) => return format!("ringfort document get {name}"),
         Some(Subject::Sink(name)) => return format!("ringfort sink pull {name} --into events"),
         Some(Subject::Bucket(_)) | None => {}
     }
+
     let buckets = node.control.buckets();
     let first = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
-    let place = rights
+    let area = rights
         .only
         .first()
         .map_or_else(|| first.to_owned(), ToString::to_string);
-    let (bucket, begin) = place.split_once('/').unwrap_or((&place, ""));
-    let key = format!("{bucket}/{}first", show::escaped(begin));
-    let reads = Need::ReadValues.met_by(&rights.scopes);
+    let (bucket, prefix) = area.split_once('/').unwrap_or((&area, ""));
+    let key = format!("{bucket}/{}first", show::escaped(prefix));
+
+    let may_read = Need::ReadValues.met_by(&rights.scopes);
     if !Need::WriteValues.met_by(&rights.scopes) {
         return overview::command(
             node,
             "",
-            &format!("{bucket}?limit=3&prefix={}", show::escaped(begin)),
+            &format!("{bucket}?limit=3&prefix={}", show::escaped(prefix)),
         );
     }
+
     let write = overview::command(node, "-X PUT -d 'hello' ", &key);
-    if reads {
+    if may_read {
         format!("{write}\n{}", overview::command(node, "", &key))
     } else {
         write
     }
 }
 
-fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
+fn find_token(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
     let id = TOKEN_PARAM.extract(uri)?;
     let found = node
         .access
@@ -186,20 +193,20 @@ fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
     })
 }
 
-/// `GET /settings/tokens/{id}`: asks before it is removed.
+/// `GET /settings/tokens/{id}`: shows a token, with the button that confirms its removal.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let token = one(&node, &uri)?;
+    let token = find_token(&node, &uri)?;
     let page = Page::new(
         &node,
         &visit,
         Section::Settings,
         format!("Token {}", token.name),
     );
-    std::future::ready(page::render(&OneToken { page, token })).await
+    std::future::ready(page::render(&TokenPage { page, token })).await
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let token = one(&node, &uri)?;
+    let token = find_token(&node, &uri)?;
     node.access
         .remove_token(&visit.caller, &token.id.to_string())
         .await?;

@@ -1,5 +1,5 @@
-//! `/settings/updates`: which release runs where; a new one comes in here, and goes to all
-//! machines.
+//! `/settings/updates`: shows the release of each machine, accepts a new release, and controls its
+//! rollout.
 
 use askama::Template;
 use axum::extract::State;
@@ -19,9 +19,9 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::vendor::Channel;
 
-/// The page, and where a file goes.
+/// The path of the page, and the action that uploads a release.
 pub const PATH: &str = "/settings/updates";
-/// Where its buttons lead.
+/// The action of the buttons that control an update.
 pub const ORDER: &str = "/settings/updates/order";
 
 const DONE: &[(&str, &str)] = &[
@@ -31,7 +31,7 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "settings/updates.html")]
-struct Updates {
+struct UpdatesPage {
     page: Page,
     view: UpdateView,
     steps_by_hand: Vec<String>,
@@ -40,7 +40,7 @@ struct Updates {
     pending: Pending,
 }
 
-/// What an operator must do so that the update reaches an installed program.
+/// Returns the manual steps that are needed to update the installed program too.
 async fn steps_by_hand(node: &Node) -> Vec<String> {
     let mut alarms = node.alarms.list();
     alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
@@ -53,7 +53,7 @@ async fn steps_by_hand(node: &Node) -> Vec<String> {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Updates {
+    page::render(&UpdatesPage {
         page: Page::live(&node, &visit, Section::Settings, "Updates"),
         view: node.updates.view(),
         steps_by_hand: steps_by_hand(&node).await,
@@ -63,7 +63,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// `POST /settings/updates`: the release waits until somebody has seen what will happen.
+/// `POST /settings/updates`: uploads a release. The update does not start until somebody has
+/// confirmed its preview.
 pub async fn upload(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
     node.updates
         .offer_release(&visit.caller, upload.file(), true)
@@ -78,29 +79,33 @@ pub async fn order(State(node): State<Node>, visit: Visit, form: Form) -> Answer
             .updates
             .fetch_release(&visit.caller, Channel::Stable, true)
             .await?;
-        return Ok(page::see_other(
-            found.map_or("/settings/updates?done=newest", |_view| PATH),
-        ));
+        let url = match found {
+            Some(_) => PATH,
+            None => "/settings/updates?done=newest",
+        };
+        return Ok(page::see_other(url));
     }
 
-    let wrong = || {
+    let unknown_order = || {
         Problem::bad_request(
             "bad_parameter",
             "`order` is not a word of this page; nothing was changed",
         )
     };
     node.hub
-        .order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?)
+        .order_update(&visit.caller, Order::named(name).ok_or_else(unknown_order)?)
         .await?;
-    Ok(page::see_other(if name == "raise" {
+
+    let url = if name == "raise" {
         "/settings/updates?done=raised"
     } else {
         PATH
-    }))
+    };
+    Ok(page::see_other(url))
 }
 
-/// How far a machine is, for people.
-fn words(machine: &MachineView) -> (&'static str, &'static str) {
+/// Returns the icon and the label for a machine's progress in an update.
+fn describe_progress(machine: &MachineView) -> (&'static str, &'static str) {
     match machine.state.as_str() {
         "ready" => ("clock", "Has the release, waits for its turn"),
         "restarting" => ("clock", "Restarting, or being tested"),
@@ -110,7 +115,7 @@ fn words(machine: &MachineView) -> (&'static str, &'static str) {
     }
 }
 
-/// About how long, in minutes.
+/// Rounds seconds up to whole minutes, and to at least one.
 fn minutes(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
 }

@@ -1,4 +1,4 @@
-//! `/settings/users`: people who sign in.
+//! `/settings/users`: lists, adds, changes and removes the users who can sign in.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -20,17 +20,17 @@ const USER_PARAM: Param = Param::from_pattern(ONE);
 
 /// One user's page, as axum matches it.
 pub const ONE: &str = "/settings/users/{name}";
-/// Gives it another password.
+/// The action that sets a user's password.
 pub const PASSWORD: &str = "/settings/users/{name}/password";
-/// Changes what it may do.
+/// The action that changes a user's scopes and groups.
 pub const SCOPES: &str = "/settings/users/{name}/scopes";
-/// Makes a one-time link for it.
+/// The action that creates a one-time sign-in link for a user.
 pub const LINK: &str = "/settings/users/{name}/link";
-/// Removes it.
+/// The action that removes a user.
 pub const REMOVE: &str = "/settings/users/{name}/remove";
 
-/// What people may do; `device:*` is for devices.
-pub const FOR_PEOPLE: [Scope; 7] = [
+/// The scopes that the form offers for users. The `device:*` scopes are for tokens of devices.
+pub const USER_SCOPES: [Scope; 7] = [
     Scope::Admin,
     Scope::Data,
     Scope::DataRead,
@@ -42,7 +42,7 @@ pub const FOR_PEOPLE: [Scope; 7] = [
 
 #[derive(Template)]
 #[template(path = "settings/users.html")]
-struct Users {
+struct UsersPage {
     page: Page,
     users: Vec<UserView>,
     done: &'static str,
@@ -50,11 +50,11 @@ struct Users {
 
 #[derive(Template)]
 #[template(path = "settings/user.html")]
-struct OneUser {
+struct UserPage {
     page: Page,
     user: UserView,
     done: &'static str,
-    /// A one-time link that was just made, and when it ends.
+    /// The URL and the expiry time of a one-time link that was just created.
     link: Option<(String, String)>,
 }
 
@@ -64,7 +64,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         &[("removed", "The user is removed and signed out everywhere.")],
     )?;
     let page = Page::new(&node, &visit, Section::Settings, "Users");
-    std::future::ready(page::render(&Users {
+    std::future::ready(page::render(&UsersPage {
         page,
         users: node.access.users(),
         done,
@@ -80,25 +80,30 @@ pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     }
 
     let scopes = settings::scopes(&form)?;
-    // Without a password it signs in with one-time links only.
+    // A user without a password can sign in only with one-time links.
     if form.text("password").is_empty() && form.text("again").is_empty() {
         node.access.set_scopes(&visit.caller, name, scopes).await?;
     } else {
         node.access
-            .put_user(&visit.caller, name, login::repeated(&form)?, scopes)
+            .put_user(
+                &visit.caller,
+                name,
+                login::confirmed_password(&form)?,
+                scopes,
+            )
             .await?;
     }
-    Ok(see_user(name, "added"))
+    Ok(redirect_to_user(name, "added"))
 }
 
-fn see_user(name: &str, done: &str) -> Response {
+fn redirect_to_user(name: &str, done: &str) -> Response {
     page::see_other(&format!(
         "/settings/users/{}?done={done}",
         show::escaped(name)
     ))
 }
 
-fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
+fn find_user(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
     let name = USER_PARAM.extract(uri)?;
     let found = node
         .access
@@ -123,14 +128,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             ),
         ],
     )?;
-    let user = one(&node, &uri)?;
+
+    let user = find_user(&node, &uri)?;
     let page = Page::new(
         &node,
         &visit,
         Section::Settings,
         format!("User {}", user.name),
     );
-    std::future::ready(page::render(&OneUser {
+    std::future::ready(page::render(&UserPage {
         page,
         user,
         done,
@@ -140,23 +146,23 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn new_password(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
-    let user = one(&node, &uri)?;
+    let user = find_user(&node, &uri)?;
     node.access
-        .set_password(&visit.caller, &user.name, login::repeated(&form)?)
+        .set_password(&visit.caller, &user.name, login::confirmed_password(&form)?)
         .await?;
-    Ok(see_user(&user.name, "password"))
+    Ok(redirect_to_user(&user.name, "password"))
 }
 
 pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
-    let user = one(&node, &uri)?;
+    let user = find_user(&node, &uri)?;
     let scopes = settings::scopes(&form)?;
 
-    // Before the scopes, because admins may demote themselves.
+    // Save the groups before the scopes, because admins may remove their own admin scope.
     if let Some(typed) = form.all("groups").next() {
         let groups = typed
             .split(',')
             .map(str::trim)
-            .filter(|it| !it.is_empty())
+            .filter(|group| !group.is_empty())
             .map(str::to_owned)
             .collect();
         node.access
@@ -164,23 +170,23 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, for
             .await?;
     }
 
-    // The form has its own order of scopes, which would count as a change.
-    if Scope::ALL
+    // Compare the scopes as sets, because the form's different order would count as a change.
+    let has_changed = Scope::ALL
         .iter()
-        .any(|it| scopes.contains(it) != user.scopes.contains(it))
-    {
+        .any(|scope| scopes.contains(scope) != user.scopes.contains(scope));
+    if has_changed {
         node.access
             .set_scopes(&visit.caller, &user.name, scopes)
             .await?;
     }
-    Ok(see_user(&user.name, "scopes"))
+    Ok(redirect_to_user(&user.name, "scopes"))
 }
 
-/// `POST /settings/users/{name}/link`: the page shows it once.
-pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+/// `POST /settings/users/{name}/link`: creates a one-time link, and shows it once.
+pub async fn create_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _body) = request.into_parts();
-    let user = one(&node, &parts.uri)?;
-    let made = node
+    let user = find_user(&node, &parts.uri)?;
+    let created = node
         .access
         .make_link(
             &visit.caller,
@@ -188,30 +194,32 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
             ringfort_base::limits::SIGN_IN_LINK_TTL,
         )
         .await?;
-    let console = node
+
+    let console_url = node
         .configuration
         .now()
         .web
         .console_url
         .clone()
         .unwrap_or_else(|| host::origin(&node, &parts));
-    let link = format!("{console}/sign-in/link/{}", made.code.reveal());
+    let link = format!("{console_url}/sign-in/link/{}", created.code.reveal());
+
     let page = Page::new(
         &node,
         &visit,
         Section::Settings,
         format!("User {}", user.name),
     );
-    page::render(&OneUser {
+    page::render(&UserPage {
         page,
         user,
         done: "",
-        link: Some((link, made.expires.rfc3339())),
+        link: Some((link, created.expires.rfc3339())),
     })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let user = one(&node, &uri)?;
+    let user = find_user(&node, &uri)?;
     node.access.remove_user(&visit.caller, &user.name).await?;
     Ok(page::see_other("/settings/users?done=removed"))
 }
