@@ -1,6 +1,6 @@
-//! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away
-//! again. Whatever was made is listed in `LIST`, so that nothing of somebody else's is removed.
-//! With the Debian package, see `package`.
+//! `ringfort install` sets this program up as a systemd service, and `ringfort uninstall` removes
+//! it. Every path that the installation creates is recorded in `LIST`, so that no other file is
+//! ever removed. The module `package` handles machines that have the Debian package.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ const UPDATE_UNITS: [(&str, &str); 2] = [
         include_str!("../../installer/ringfort-update.service"),
     ),
 ];
-/// Whose the service and its data are.
+/// The user who runs the service and owns its data.
 const USER: &str = "ringfort";
 const SHELLS: [(clap_complete::Shell, &str); 3] = [
     (
@@ -86,8 +86,8 @@ pub struct InstallArguments {
     dry_run: bool,
 }
 
-/// A file to be there.
-struct Piece {
+/// A file that the installation writes.
+struct InstallFile {
     path: &'static str,
     mode: u32,
     bytes: Vec<u8>,
@@ -99,15 +99,17 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         ..RunArguments::default()
     };
     let join = place.join_token()?;
+
     let is_packaged = program::is_packaged();
     if is_packaged {
         package::announce();
     }
-    let pieces = if is_packaged {
-        package::pieces(options)
+    let files = if is_packaged {
+        package::install_files(options)
     } else {
-        pieces(options)
+        install_files(options)
     }?;
+
     if options.dry_run {
         let own: &[&str] = if is_packaged {
             &[]
@@ -119,51 +121,56 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
             "systemctl enable ringfort",
             "systemctl restart ringfort",
         ];
-        pieces
-            .iter()
-            .map(|piece| piece.path)
-            .chain(own.iter().copied())
-            .chain(steps)
-            .for_each(output::line);
-        options
-            .may_call
-            .iter()
-            .for_each(|server| output::line(format_args!("add {server} to may_call")));
+        for file in &files {
+            output::line(file.path);
+        }
+        for step in own.iter().copied().chain(steps) {
+            output::line(step);
+        }
+        for server in &options.may_call {
+            output::line(format_args!("add {server} to may_call"));
+        }
         return Ok(());
     }
+
     check_machine()?;
     add_user()?;
-    let configured = fs::read(config::DEFAULT_FILE).ok();
+
+    let previous_config = fs::read(config::DEFAULT_FILE).ok();
     let has_changed = if is_packaged {
-        write_each(&pieces, &mut Vec::new())
+        write_each(&files, &mut Vec::new())
     } else {
-        write_all(&pieces)
+        write_and_record(&files)
     }?;
+
     let data = Path::new(config::INSTALLED_DATA);
     let since = data::in_cluster_since(data);
     data::prepare(data, join.map(|token| token.reveal()).as_deref(), owner())
         .map_err(|error| Failure::io(data.display(), &error))?;
+
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
     let is_active = systemctl(&["is-active", "--quiet", "ringfort"]).is_ok();
     if has_changed || !is_active || options.join.is_some() {
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
-            let said = last_lines();
-            // A node with a cluster of its own removes a token that did not let it in.
+            let details = service_log_tail();
+            // A node that already has a cluster deletes the join token if its join fails.
             let is_dropped = options.join.is_some() && !data.join(config::JOIN_FILE).exists();
             if is_dropped && data::in_cluster_since(data) == since {
-                return Err(go_on_as_before(configured, &said));
+                return Err(restart_with_previous_config(previous_config, &details));
             }
             return Err(Failure::new(
                 failure.exit,
-                format!("Ringfort is installed, and does not start:\n{said}"),
+                format!("Ringfort is installed, and does not start:\n{details}"),
             ));
         }
     }
+
     if options.join.is_some() {
         output::line("This machine joined the cluster that invited it.");
     }
+
     let client = connect::connect(global, &RunArguments::default().load()?)?;
     settings::allow_calls(&client, &options.may_call)
         .await
@@ -177,11 +184,11 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
                 ),
             )
         })?;
-    welcome(&client).await
+    print_next_steps(&client).await
 }
 
-/// The files, apart from a configuration that is there already.
-fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
+/// Returns the files to install. An existing configuration is not replaced.
+fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
     let own = program::own()
         .and_then(fs::read)
         .map_err(|error| Failure::io("this program's file", &error))?;
@@ -190,7 +197,7 @@ fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
         || Path::new(config::INSTALLED_DATA)
             .join(config::FILE)
             .exists();
-    // A later installation, without options, must not take the right to a low port away.
+    // A reinstallation without options must keep the capability to bind a port below 1024.
     let listen = if is_configured {
         RunArguments::default()
             .load()?
@@ -201,39 +208,41 @@ fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
     } else {
         options.listen.clone()
     };
-    let mut pieces = vec![
-        Piece {
+
+    let mut files = vec![
+        InstallFile {
             path: program::INSTALLED,
             mode: 0o755,
             bytes: own,
         },
-        Piece {
+        InstallFile {
             path: UNIT,
             mode: 0o644,
             bytes: unit(&listen).into_bytes(),
         },
-        Piece {
+        InstallFile {
             path: MANUAL,
             mode: 0o644,
             bytes: manual()?,
         },
     ];
     for (path, unit) in UPDATE_UNITS {
-        pieces.push(Piece {
+        files.push(InstallFile {
             path,
             mode: 0o644,
             bytes: unit.into(),
         });
     }
     for (shell, path) in SHELLS {
-        pieces.push(Piece {
+        files.push(InstallFile {
             path,
             mode: 0o644,
             bytes: completions(shell),
         });
     }
+
     if !is_configured {
-        pieces.push(Piece {
+        files.push(InstallFile {
             path: config::DEFAULT_FILE,
             mode: 0o644,
             bytes: configuration(options)?.into_bytes(),
@@ -244,13 +253,15 @@ fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
             file.display()
         ));
     }
-    Ok(pieces)
+
+    Ok(files)
 }
 
-/// Ports below 1024 need a right that the service has otherwise not.
+/// Returns the systemd unit. It grants `CAP_NET_BIND_SERVICE` only if an address in `listen` has a
+/// port below 1024.
 fn unit(listen: &[String]) -> String {
     let unit = include_str!("../../installer/ringfort.service");
-    if listen.iter().any(|url| is_low(url)) {
+    if listen.iter().any(|url| is_privileged_port(url)) {
         let bounds = "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         return unit
             .replace("CapabilityBoundingSet=\n", bounds)
@@ -259,7 +270,8 @@ fn unit(listen: &[String]) -> String {
     unit.to_owned()
 }
 
-fn is_low(url: &str) -> bool {
+/// Whether the port of `url` is below 1024. A URL without a port counts as privileged.
+fn is_privileged_port(url: &str) -> bool {
     let port = url
         .rsplit(':')
         .next()
@@ -267,7 +279,7 @@ fn is_low(url: &str) -> bool {
     port.is_none_or(|port| port < 1024)
 }
 
-/// As text for the file, checked as it will be read.
+/// Returns the text of the configuration file, after validating the options as the node would.
 fn configuration(options: &InstallArguments) -> Result<String, Failure> {
     let listen = if options.listen.is_empty() {
         EVERYWHERE.to_owned()
@@ -283,8 +295,10 @@ fn configuration(options: &InstallArguments) -> Result<String, Failure> {
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?.clone())))
         .collect();
+
     Config::load(None, std::iter::empty(), &given)
         .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was installed")))?;
+
     let lines = given
         .iter()
         .map(|(key, value)| format!("{key} = {}\n", Value::from(value.as_str())));
@@ -302,7 +316,7 @@ fn completions(shell: clap_complete::Shell) -> Vec<u8> {
     script
 }
 
-/// One page with all commands.
+/// Renders one manual page that lists all commands.
 pub(crate) fn manual() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     let more = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
@@ -319,6 +333,7 @@ fn check_machine() -> Result<(), Failure> {
             "run this as root, with sudo; nothing was changed",
         ));
     }
+
     if !Path::new("/run/systemd/system").exists() {
         let instead = "`ringfort run --data DIR --listen URL` runs it without";
         return Err(Failure::new(
@@ -333,6 +348,7 @@ fn add_user() -> Result<(), Failure> {
     if owner().is_some() {
         return Ok(());
     }
+
     let home = [
         "--home-dir",
         config::INSTALLED_DATA,
@@ -340,13 +356,13 @@ fn add_user() -> Result<(), Failure> {
         "--shell",
         "/usr/sbin/nologin",
     ];
-    call(
+    run_program(
         "useradd",
         &[&["--system", "--user-group"], &home[..], &[USER]].concat(),
     )
 }
 
-/// User and group of the service.
+/// Returns the user id and group id of the service, if its user exists.
 fn owner() -> Option<(u32, u32)> {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut fields = users
@@ -357,46 +373,52 @@ fn owner() -> Option<(u32, u32)> {
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-/// Writes what differs, and notes what was not there.
-fn write_all(pieces: &[Piece]) -> Result<bool, Failure> {
+/// Writes the files that differ, and records each newly created path in `LIST`. Returns whether any
+/// of `files` changed.
+fn write_and_record(files: &[InstallFile]) -> Result<bool, Failure> {
     let listed = fs::read_to_string(LIST).unwrap_or_default();
-    let mut made: Vec<PathBuf> = listed.lines().map(PathBuf::from).collect();
-    let has_changed = write_each(pieces, &mut made)?;
-    let list = Piece {
+    let mut created: Vec<PathBuf> = listed.lines().map(PathBuf::from).collect();
+    let has_changed = write_each(files, &mut created)?;
+
+    let list = InstallFile {
         path: LIST,
         mode: 0o644,
         bytes: Vec::new(),
     };
-    note(Path::new(LIST), &mut made);
-    let lines: String = made
+    record_created(Path::new(LIST), &mut created);
+    let lines: String = created
         .iter()
         .map(|path| format!("{}\n", path.display()))
         .collect();
+
     write(
         Path::new(LIST),
-        &Piece {
+        &InstallFile {
             bytes: lines.into_bytes(),
             ..list
         },
-        &mut made,
+        &mut created,
     )
     .map_err(|error| Failure::io(LIST, &error))?;
     Ok(has_changed)
 }
 
-fn write_each(pieces: &[Piece], made: &mut Vec<PathBuf>) -> Result<bool, Failure> {
+fn write_each(files: &[InstallFile], created: &mut Vec<PathBuf>) -> Result<bool, Failure> {
     let mut has_changed = false;
-    for piece in pieces {
-        has_changed |= write(Path::new(piece.path), piece, made)
-            .map_err(|error| Failure::io(piece.path, &error))?;
+    for file in files {
+        has_changed |= write(Path::new(file.path), file, created)
+            .map_err(|error| Failure::io(file.path, &error))?;
     }
     Ok(has_changed)
 }
 
-fn write(path: &Path, piece: &Piece, made: &mut Vec<PathBuf>) -> io::Result<bool> {
-    if fs::read(path).is_ok_and(|there| there == piece.bytes) {
+/// Writes `file` to `path` unless the contents are equal, and returns whether it wrote. Adds each
+/// path that it creates to `created`.
+fn write(path: &Path, file: &InstallFile, created: &mut Vec<PathBuf>) -> io::Result<bool> {
+    if fs::read(path).is_ok_and(|existing| existing == file.bytes) {
         return Ok(false);
     }
+
     let mut missing: Vec<&Path> = path
         .ancestors()
         .skip(1)
@@ -404,50 +426,54 @@ fn write(path: &Path, piece: &Piece, made: &mut Vec<PathBuf>) -> io::Result<bool
         .collect();
     while let Some(directory) = missing.pop() {
         fs::create_dir(directory)?;
-        note(directory, made);
+        record_created(directory, created);
     }
+
     // A removed package leaves a link to /dev/null in the place of the unit.
     if !path.is_file() {
-        note(path, made);
+        record_created(path, created);
     }
-    // A program that runs cannot be written over, but replaced.
+
+    // A running program cannot be overwritten, so write a new file and rename it.
     let new = path.with_extension("new");
-    fs::write(&new, &piece.bytes)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(piece.mode))?;
+    fs::write(&new, &file.bytes)?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(file.mode))?;
     fs::File::open(&new)?.sync_all()?;
     fs::rename(&new, path)?;
     Ok(true)
 }
 
-fn note(path: &Path, made: &mut Vec<PathBuf>) {
-    if !made.iter().any(|known| known == path) {
-        made.push(path.to_owned());
+fn record_created(path: &Path, created: &mut Vec<PathBuf>) {
+    if !created.iter().any(|known| known == path) {
+        created.push(path.to_owned());
     }
 }
 
-fn systemctl(words: &[&str]) -> Result<(), Failure> {
-    call("systemctl", words)
+fn systemctl(args: &[&str]) -> Result<(), Failure> {
+    run_program("systemctl", args)
 }
 
-fn call(program: &str, words: &[&str]) -> Result<(), Failure> {
-    let ended = Command::new(program)
-        .args(words)
+fn run_program(program: &str, args: &[&str]) -> Result<(), Failure> {
+    let process_output = Command::new(program)
+        .args(args)
         .stdin(Stdio::null())
         .output();
-    let ended = ended.map_err(|error| Failure::io(program, &error))?;
-    if ended.status.success() {
+    let process_output = process_output.map_err(|error| Failure::io(program, &error))?;
+    if process_output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ended.stderr);
+
+    let details = String::from_utf8_lossy(&process_output.stderr);
     Err(Failure::new(
         Exit::Io,
-        format!("`{program} {}` failed: {}", words.join(" "), said.trim()),
+        format!("`{program} {}` failed: {}", args.join(" "), details.trim()),
     ))
 }
 
-/// The last lines of the service, which say why it ended. Those of the unit would be systemd's own.
-fn last_lines() -> String {
-    let words = [
+/// Returns the last log lines of the service, which explain why it exited. They are selected by
+/// identifier, because the last lines of the unit are systemd's own.
+fn service_log_tail() -> String {
+    let args = [
         "--identifier",
         "ringfort",
         "--lines",
@@ -457,44 +483,47 @@ fn last_lines() -> String {
         "--quiet",
     ];
     let lines = Command::new("journalctl")
-        .args(words)
+        .args(args)
         .output()
         .map(|output| output.stdout)
         .unwrap_or_default();
-    let said = String::from_utf8_lossy(&lines);
-    // A start that is refused says why in one sentence. The lines around it are about its crash
+
+    let details = String::from_utf8_lossy(&lines);
+    // A refused start logs its reason in one sentence. The lines around it belong to the crash
     // report.
-    let sentence = said
+    let sentence = details
         .lines()
         .rev()
         .find_map(|line| line.strip_prefix("ringfort: "));
-    sentence.unwrap_or(said.trim()).to_owned()
+    sentence.unwrap_or(details.trim()).to_owned()
 }
 
-/// A machine that served before a join failed must serve after it, with the configuration that it
-/// had.
-fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
-    let before = configured.map(|bytes| Piece {
+/// Restores the previous configuration and restarts the service, because a machine that served
+/// before a failed join must keep serving.
+fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str) -> Failure {
+    let before = previous_config.map(|bytes| InstallFile {
         path: config::DEFAULT_FILE,
         mode: 0o644,
         bytes,
     });
+
     let started = write_each(before.as_slice(), &mut Vec::new())
         .and_then(|_| systemctl(&["restart", "ringfort"]));
-    let now = started.map_or_else(
-        |failure| failure.message,
-        |()| "Ringfort runs as it did before.".to_owned(),
-    );
+    let now = match started {
+        Ok(()) => "Ringfort runs as it did before.".to_owned(),
+        Err(failure) => failure.message,
+    };
     Failure::new(
         Exit::Unavailable,
-        format!("this machine did not join:\n{said}\n{now}"),
+        format!("this machine did not join:\n{details}\n{now}"),
     )
 }
 
-/// Where to go on: in a browser.
-async fn welcome(client: &Client) -> Done {
+/// Prints how to claim a new cluster in a browser, or else where clients connect.
+async fn print_next_steps(client: &Client) -> Done {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
+
     if let Ok(ClaimCodeResponse {
         code: Some(code),
         url,
@@ -524,7 +553,7 @@ async fn welcome(client: &Client) -> Done {
 mod tests {
     use std::fs;
 
-    use super::{InstallArguments, Piece, configuration, unit, write};
+    use super::{InstallArguments, InstallFile, configuration, unit, write};
 
     fn options(listen: &[&str], name: Option<&str>) -> InstallArguments {
         let listen = listen.iter().map(|url| (*url).to_owned()).collect();
@@ -564,31 +593,37 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_is_not_noted_as_made() {
+    fn existing_paths_are_not_recorded_as_created() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("share/man/ringfort.1");
         fs::create_dir(dir.path().join("share")).unwrap();
-        let piece = Piece {
+        let file = InstallFile {
             path: "",
             mode: 0o644,
             bytes: b"1".to_vec(),
         };
-        let mut made = Vec::new();
-        assert!(write(&path, &piece, &mut made).unwrap());
-        assert_eq!(made, [dir.path().join("share/man"), path.clone()]);
-        assert!(!write(&path, &piece, &mut made).unwrap(), "it is the same");
+        let mut created = Vec::new();
+        assert!(write(&path, &file, &mut created).unwrap());
+        assert_eq!(created, [dir.path().join("share/man"), path.clone()]);
+        assert!(
+            !write(&path, &file, &mut created).unwrap(),
+            "it is the same"
+        );
         assert!(
             write(
                 &path,
-                &Piece {
+                &InstallFile {
                     bytes: b"2".to_vec(),
-                    ..piece
+                    ..file
                 },
-                &mut made
+                &mut created
             )
             .unwrap()
         );
-        assert_eq!((made.len(), fs::read(&path).unwrap()), (2, b"2".to_vec()));
+        assert_eq!(
+            (created.len(), fs::read(&path).unwrap()),
+            (2, b"2".to_vec())
+        );
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
     }
 }

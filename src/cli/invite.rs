@@ -94,24 +94,24 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
 }
 
 async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
-    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|about| about.len() > 0);
+    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.len() > 0);
     if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
         return Ok(());
     }
 
     let ttl = arguments.ttl.clone().unwrap_or_else(|| "24h".to_owned());
-    let document = CreateInviteRequest {
+    let request = CreateInviteRequest {
         ttl: ttl.into(),
         replaces: None,
         gone_for_good: false,
     };
-    let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
+    let invitation: Invitation = read(&client.tell(Method::POST, "/v1/invites", &request).await?)?;
 
     let Some(path) = &arguments.save else {
-        cluster::show_invite(made, as_json);
+        cluster::show_invite(invitation, as_json);
         return Ok(());
     };
-    user_file::write_new_secret(path, made.token.as_bytes())
+    user_file::write_new_secret(path, invitation.token.as_bytes())
         .map_err(|error| Failure::io(path.display(), &error))
 }
 

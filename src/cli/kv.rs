@@ -93,7 +93,7 @@ pub enum KvCommand {
     Field(FieldCommand),
 }
 
-/// An ETag has quotes, but a shell takes them away.
+/// Adds the quotes of an ETag, which a shell strips.
 pub(crate) fn quoted(etag: &str) -> Result<String, &'static str> {
     match etag.trim_matches('"') {
         "" => Err("it is empty; `ringfort kv get --etag` prints a key's ETag"),
@@ -102,8 +102,9 @@ pub(crate) fn quoted(etag: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Clients decode a value by its type.
-fn type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
+/// Returns the given content type, or else detects JSON. The type matters because clients decode a
+/// value by it.
+fn content_type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
     let is_json = || embed::Json::of(value).portable().is_some();
     named.unwrap_or_else(|| {
         if is_json() {
@@ -142,7 +143,11 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
                 escape(prefix.as_bytes())
             );
             let value = given(value.as_deref())?;
-            let headers = [("content-type", type_of(&value, content_type.as_deref()))];
+            let headers = [(
+                "content-type",
+                content_type_of(&value, content_type.as_deref()),
+            )];
+
             let receipt = client
                 .send(Method::POST, &path, &headers, full_body(value))
                 .await?
@@ -167,17 +172,21 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
                 .as_ref()
                 .map(|ttl| format!("?ttl={}", escape(ttl.as_bytes())))
                 .unwrap_or_default();
-            let mut headers = vec![("content-type", type_of(&value, content_type.as_deref()))];
+            let mut headers = vec![(
+                "content-type",
+                content_type_of(&value, content_type.as_deref()),
+            )];
             headers.extend(blind.then_some(("ringfort-context", "none")));
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
+
             let path = format!("{}{ttl}", path(bucket, key));
             let receipt = client
                 .send(Method::PUT, &path, &headers, full_body(value))
                 .await?
                 .json()
                 .await?;
-            told(&receipt, "stored", as_json)
+            print_receipt(&receipt, "stored", as_json)
         }
         KvCommand::Rm {
             bucket,
@@ -190,10 +199,10 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
                 .await?
                 .json()
                 .await?;
-            told(&receipt, "deleted", as_json)
+            print_receipt(&receipt, "deleted", as_json)
         }
-        KvCommand::Ls(asked) => lists::ls(client, asked, as_json).await,
-        KvCommand::Find(asked) => lists::find(client, asked, as_json).await,
+        KvCommand::Ls(arguments) => lists::ls(client, arguments, as_json).await,
+        KvCommand::Find(arguments) => lists::find(client, arguments, as_json).await,
         KvCommand::Field(command) => fields::run(client, command, as_json).await,
     }
 }
@@ -206,29 +215,35 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
     Ok(value)
 }
 
+/// Returns the value from the command line, or reads standard input if it is missing or `-`.
 pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
-    value
-        .filter(|text| *text != "-")
-        .map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
+    match value {
+        None | Some("-") => read_stdin(),
+        Some(text) => Ok(text.as_bytes().to_vec()),
+    }
 }
 
 async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
-    let answer = client
+    let response = client
         .send(Method::GET, &path(bucket, key), &[], full_body(""))
         .await?;
-    let several = answer.head.status == StatusCode::MULTIPLE_CHOICES;
-    let etag = answer
-        .header("etag")
-        .filter(|_| with_etag)
-        .map(str::to_owned);
-    let unavailable = answer
+
+    let has_siblings = response.head.status == StatusCode::MULTIPLE_CHOICES;
+    let etag = if with_etag {
+        response.header("etag").map(str::to_owned)
+    } else {
+        None
+    };
+    let unavailable = response
         .header("ringfort-unavailable-fields")
         .map(str::to_owned);
-    let bytes = answer.bytes().await?;
+    let bytes = response.bytes().await?;
+
     if let Some(etag) = etag {
         output::line(etag);
     }
     output::raw(&bytes).map_err(|error| Failure::io("standard output", &error))?;
+
     if let Some(fields) = unavailable {
         return Err(Failure::new(
             Exit::CheckWarned,
@@ -237,7 +252,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
             ),
         ));
     }
-    if several {
+    if has_siblings {
         return Err(Failure::new(
             Exit::CheckWarned,
             "this key has several concurrent values; they are listed above",
@@ -246,7 +261,8 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     Ok(())
 }
 
-pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) -> Done {
+/// Prints a write receipt. `done` is the past participle of the write, such as `stored`.
+pub(crate) fn print_receipt(receipt: &Value, done: &str, as_json: bool) -> Done {
     output::answer(
         receipt,
         as_json,
@@ -264,6 +280,7 @@ pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) -> Done {
             let etag = etag
                 .map(|etag| format!("; ETag {etag}"))
                 .unwrap_or_default();
+
             output::note(format_args!(
                 "{done}; on the disk of machine {owners}{etag}"
             ));

@@ -117,10 +117,11 @@ pub struct Global {
 }
 
 impl Global {
-    /// Refuses what many would try: every process of the machine can read a command line.
+    /// Refuses `--token` and `--password`, because every process on the machine can read a command
+    /// line.
     ///
     /// # Errors
-    /// A usage failure, without the secret in it.
+    /// Returns a usage failure that does not contain the secret.
     pub fn check(&self) -> Result<(), Failure> {
         let refuse = |flag: &str, instead: &str| {
             let reason = "a secret on a command line can be read by every process of this machine";
@@ -129,6 +130,7 @@ impl Global {
                 format!("{flag}: {reason}; {instead}; nothing was sent"),
             ))
         };
+
         if self.refused_token.is_some() {
             return refuse(
                 "--token",
@@ -145,7 +147,7 @@ impl Global {
     }
 }
 
-/// Commands by purpose. Help shows them so.
+/// The commands, grouped by purpose as the help shows them.
 const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Run",
@@ -235,15 +237,16 @@ impl Arguments {
         Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
-    /// The same for completions and the manual: `help` names each command again, which would double
-    /// them.
+    /// Returns the command tree for completions and the manual page. It omits the `help`
+    /// subcommand, which would repeat every command.
     pub fn without_help() -> clap::Command {
         Self::grouped().disable_help_subcommand(true)
     }
 
-    /// The command line, with its commands by purpose.
+    /// Returns the command tree, with help that groups the commands by purpose.
     pub fn grouped() -> clap::Command {
         let command = help::complete(Self::command());
+
         let about = |name: &str| {
             command
                 .find_subcommand(name)
@@ -257,6 +260,7 @@ impl Arguments {
             format!("{title}:\n{}\n", lines.collect::<String>())
         };
         let groups: String = GROUPS.into_iter().map(group).collect();
+
         let template = format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}General options:\n{{options}}{{after-help}}\n"
         );

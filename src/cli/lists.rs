@@ -54,27 +54,31 @@ pub struct FindArguments {
 }
 
 fn print(row: &RawValue, with_value: bool, as_json: bool) {
-    let flat = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
-    let key = serde_json::from_str(row.get())
-        .ok()
-        .and_then(|it: ListRow| it.key)
-        .filter(|_| !as_json);
+    let on_one_line = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
+    let key = if as_json {
+        None
+    } else {
+        serde_json::from_str(row.get())
+            .ok()
+            .and_then(|it: ListRow| it.key)
+    };
     let value = serde_json::from_str(row.get())
         .ok()
-        .and_then(|it: EncodedValue| it.value.as_deref().map(flat).or(it.text));
+        .and_then(|it: EncodedValue| it.value.as_deref().map(on_one_line).or(it.text));
+
     match (key, value) {
         (Some(key), _) if !with_value => output::line(one_line(&key)),
         (Some(key), Some(value)) => {
             output::line(format_args!("{}\t{}", one_line(&key), one_line(&value)))
         }
-        _ => output::line(flat(row)),
+        _ => output::line(on_one_line(row)),
     }
 }
 
 async fn list(
     client: &Client,
-    asked: &ListArguments,
-    more: &[(&str, Option<&str>)],
+    arguments: &ListArguments,
+    extra_parameters: &[(&str, Option<&str>)],
     as_json: bool,
 ) -> Done {
     let ListArguments {
@@ -85,7 +89,8 @@ async fn list(
         reverse,
         values,
         limit,
-    } = asked;
+    } = arguments;
+
     let flag = |is_on: &bool| is_on.then_some("true");
     let all = [
         ("from", from.as_deref()),
@@ -95,7 +100,7 @@ async fn list(
     ];
     let given = all
         .iter()
-        .chain(more)
+        .chain(extra_parameters)
         .filter_map(|(name, text)| Some(format!("&{name}={}", escape((*text)?.as_bytes()))));
     let path = format!(
         "/v1/kv/{}?prefix={}{}",
@@ -103,10 +108,11 @@ async fn list(
         escape(prefix.as_bytes()),
         given.collect::<String>()
     );
+
     let mut after = String::new();
-    let mut left = limit.unwrap_or(usize::MAX);
-    while left > 0 {
-        let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
+    let mut remaining = limit.unwrap_or(usize::MAX);
+    while remaining > 0 {
+        let path = format!("{path}&limit={}{after}", remaining.min(LIST_PAGE_MAX));
         let bytes = client
             .send(Method::GET, &path, &[], full_body(""))
             .await?
@@ -114,10 +120,12 @@ async fn list(
             .await?;
         let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
             .map_err(|error| Failure::io("the list", &error.into()))?;
-        page.keys
-            .iter()
-            .for_each(|row| print(row, *values, as_json));
-        left = left.saturating_sub(page.keys.len());
+
+        for row in &page.keys {
+            print(row, *values, as_json);
+        }
+
+        remaining = remaining.saturating_sub(page.keys.len());
         after = match (page.next, page.next_b64) {
             (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
             (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
@@ -127,16 +135,16 @@ async fn list(
     Ok(())
 }
 
-pub async fn ls(client: &Client, asked: &ListArguments, as_json: bool) -> Done {
-    list(client, asked, &[], as_json).await
+pub async fn ls(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
+    list(client, arguments, &[], as_json).await
 }
 
-pub async fn find(client: &Client, asked: &FindArguments, as_json: bool) -> Done {
-    let equals = asked.equals.as_deref().or(asked.value.as_deref());
-    let more = [
-        ("index", Some(asked.index.as_str())),
+pub async fn find(client: &Client, arguments: &FindArguments, as_json: bool) -> Done {
+    let equals = arguments.equals.as_deref().or(arguments.value.as_deref());
+    let extra_parameters = [
+        ("index", Some(arguments.index.as_str())),
         ("equals", equals),
-        ("starts", asked.starts.as_deref()),
+        ("starts", arguments.starts.as_deref()),
     ];
-    list(client, &asked.list, &more, as_json).await
+    list(client, &arguments.list, &extra_parameters, as_json).await
 }

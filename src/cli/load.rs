@@ -1,6 +1,6 @@
-//! `ringfort load`: what a node does under a given number of requests a second. `plan` says when
-//! which device asks for what, `lanes` asks, `tally` counts; docs/operation/load-testing.md is the
-//! page for users.
+//! `ringfort load` measures a node under a given rate of requests. `plan` schedules the requests,
+//! `lanes` sends them, and `tally` counts the results. The page for users is
+//! docs/operation/load-testing.md.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use ringfort_base::{codec, open_files, rng, time};
 use serde_json::{Value, json};
 
 use crate::client::{Client, Target, escape};
-use crate::load::lanes::{Run, Work};
-use crate::load::plan::{Plan, Shape};
+use crate::load::lanes::{LoadRun, Workload};
+use crate::load::plan::{Plan, PlanOptions};
 use crate::load::tally::{Tally, Verdict, milliseconds};
 use crate::output;
 use crate::output::{Done, Failure, read};
@@ -31,22 +31,22 @@ mod tally;
 mod timer;
 mod waiters;
 
-/// Requests a second that a load run may ask for: more than two of the fastest machines would
+/// The highest request rate of a load run. It is more than two of the fastest machines could
 /// exchange.
 const LOAD_RATE_MAX: u32 = 1_000_000;
-/// Seconds of a load run: a day, the longest cycle of a site.
+/// The longest load run is a day, which is the longest cycle of a site's traffic.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
-/// Connections of a load run, of each kind: one address has no more ports.
+/// The limit for `--connections` and for `--waiting`, because one address has no more ports.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
-/// Simulated devices: ids of twelve digits still fit a key many times over.
+/// The limit for `--devices`. An id of twelve digits still fits easily into a key.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// Random bytes from which values are cut, beyond the size of one: enough starts that values
-/// differ.
+/// Values are slices of one random pool. The pool exceeds one value by this many bytes, so that
+/// values start at many offsets and differ.
 const POOL_BYTES: usize = 64 * 1024;
-/// Between two looks at the figures.
+/// How often the progress bar is updated.
 const BAR_EVERY: Duration = Duration::from_millis(250);
-/// Looks between two plain progress lines where nobody sees a bar.
+/// Without a terminal, a progress line is printed once in this many updates.
 const PLAIN_EVERY: u64 = 20;
 
 /// `ringfort load`.
@@ -95,8 +95,7 @@ pub struct LoadArguments {
 }
 
 impl LoadArguments {
-    /// # Errors
-    /// A usage failure; nothing was sent.
+    /// Checks the limits of the options before anything is sent.
     fn check(&self, target: &Target) -> Done {
         let bad = |what: &str, max: usize| {
             Failure::new(
@@ -104,6 +103,7 @@ impl LoadArguments {
                 format!("{what} may be 1 to {max}; nothing was sent"),
             )
         };
+
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
             return Err(bad("--connections", LOAD_CONNECTIONS_MAX));
         }
@@ -126,27 +126,29 @@ impl LoadArguments {
         Ok(())
     }
 
-    fn shape(&self) -> Result<Shape, Failure> {
+    fn plan_options(&self) -> Result<PlanOptions, Failure> {
         let seed = match self.seed {
             Some(seed) => seed,
             None => rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?,
         };
+
         let length = Duration::from_secs(self.seconds);
-        Ok(Shape {
+        Ok(PlanOptions {
             rate: self.rate,
             length,
             mix: self.mix,
             devices: self.devices,
             seed,
-            is_in_turn: self.once,
+            is_sequential: self.once,
         })
     }
 
-    fn work(&self) -> Result<Work, Failure> {
+    fn workload(&self) -> Result<Workload, Failure> {
         let mut random = vec![0; (POOL_BYTES + self.size).div_ceil(4) * 3];
         rng::fill(&mut random).map_err(|error| Failure::io("randomness", &error))?;
         let pool = Bytes::from(codec::base64(&random));
-        Ok(Work {
+
+        Ok(Workload {
             path: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())),
             pool,
             size: self.size,
@@ -156,24 +158,24 @@ impl LoadArguments {
         })
     }
 
-    fn headline(&self, client: &Client, shape: Shape) -> String {
-        let pace = match self.rate {
+    fn headline(&self, client: &Client, plan_options: PlanOptions) -> String {
+        let rate_text = match self.rate {
             0 => "as fast as answers come (closed loop: latencies hide what a busy node keeps waiting)".to_owned(),
             rate => format!("{rate} requests/s"),
         };
         format!(
-            "{pace} for {} s over {} connections to {}: {} % reads, {} devices, values of {} bytes, seed {}",
+            "{rate_text} for {} s over {} connections to {}: {} % reads, {} devices, values of {} bytes, seed {}",
             self.seconds,
             self.connections,
             client.target(),
             if self.once { 50 } else { self.mix },
             self.devices,
             self.size,
-            shape.seed
+            plan_options.seed
         )
     }
 
-    fn asked(&self, shape: Shape) -> Value {
+    fn options_json(&self, plan_options: PlanOptions) -> Value {
         json!({
             "rate": self.rate,
             "seconds": self.seconds,
@@ -182,7 +184,7 @@ impl LoadArguments {
             "connections": self.connections,
             "size": self.size,
             "bucket": self.bucket,
-            "seed": shape.seed, "fleet": self.fleet, "new_connections": self.new_connections, "waiting": self.waiting, "once": self.once,
+            "seed": plan_options.seed, "fleet": self.fleet, "new_connections": self.new_connections, "waiting": self.waiting, "once": self.once,
         })
     }
 }
@@ -190,77 +192,81 @@ impl LoadArguments {
 /// Runs `ringfort load`.
 ///
 /// # Errors
-/// Of the way to the node before the run; 3 where more than one request in a thousand failed or was
-/// missed, 4 where fewer did.
+/// Fails if the node cannot be reached before the run. The exit status is 3 if more than one
+/// request in a thousand failed or was missed, and 4 if fewer did.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> Done {
     arguments.check(client.target())?;
-    let shape = arguments.shape()?;
-    let mut work = arguments.work()?;
-    let _as_many_as_may_be = open_files::raise_limit();
-    let made = prepare(client, &arguments.bucket).await?;
+    let plan_options = arguments.plan_options()?;
+    let mut workload = arguments.workload()?;
+    let _best_effort = open_files::raise_limit();
+
+    let is_bucket_new = ensure_bucket(client, &arguments.bucket).await?;
     if arguments.fill {
         fill::fill(client, &arguments.bucket, arguments.devices, arguments.size).await?;
     }
-    output::note(arguments.headline(client, shape));
+
+    output::note(arguments.headline(client, plan_options));
     if arguments.fleet {
-        work.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
+        workload.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
     }
+
     let devices = client.as_device(!arguments.fleet);
-    let waiters = waiters::Waiters::new(&devices, &work);
+    let waiters = waiters::Waiters::new(&devices, &workload);
     let measured = async {
-        measure(
-            Run::open(
-                &devices,
-                &work,
-                Plan::new(shape),
-                shape.length,
-                arguments.connections,
-            )
-            .await?,
-            &waiters,
-            arguments.waiting,
-            shape.length,
+        let plan = Plan::new(plan_options);
+        let run = LoadRun::open(
+            &devices,
+            &workload,
+            plan,
+            plan_options.length,
+            arguments.connections,
         )
-        .await
+        .await?;
+        measure(run, &waiters, arguments.waiting, plan_options.length).await
     }
     .await;
-    if let Some(fleet) = &work.fleet {
+
+    if let Some(fleet) = &workload.fleet {
         fleet.remove(client).await;
     }
+
     let tally = measured?;
-    let waited = waiters.report(arguments.waiting);
+    let waiter_stats = waiters.report(arguments.waiting);
     if as_json {
         let mut document = tally.json();
         if let Some(members) = document.as_object_mut() {
-            members.insert("asked".to_owned(), arguments.asked(shape));
+            members.insert("asked".to_owned(), arguments.options_json(plan_options));
             members.insert("node".to_owned(), client.target().to_string().into());
             members.insert("open_loop".to_owned(), (arguments.rate > 0).into());
-            members.insert("bucket_made".to_owned(), made.into());
-            members.extend((arguments.waiting > 0).then(|| ("waiting".to_owned(), json!(waited))));
+            members.insert("bucket_made".to_owned(), is_bucket_new.into());
+            if arguments.waiting > 0 {
+                members.insert("waiting".to_owned(), json!(waiter_stats));
+            }
         }
         output::json(&document);
     } else {
         output::table(&tally.rows());
         tally.sentences().iter().for_each(output::line);
         if arguments.waiting > 0 {
-            output::line(waited);
+            output::line(waiter_stats);
         }
     }
+
     let bucket = &arguments.bucket;
     output::note(format_args!(
         "bucket {bucket} stays; remove it and its data with: ringfort bucket rm {bucket}"
     ));
-    judge(&tally).and_then(|()| waited.judge())
+    check_result(&tally).and_then(|()| waiter_stats.check_all_served())
 }
 
-/// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where
-/// it is there.
-async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
+/// Creates the bucket if it is missing, and returns whether it did. If the bucket exists, a
+/// device's token is sufficient.
+async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
-    let shown = client
+    let response = client
         .send(Method::GET, &bucket_path, &[], full_body(""))
         .await?;
-    match shown.head.status {
+    match response.head.status {
         StatusCode::NOT_FOUND => {
             let lww = PutBucketRequest {
                 kind: Some("lww".to_owned()),
@@ -270,8 +276,8 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
-        // A device's token may not see definitions; whether there is a bucket shows with the first
-        // value.
+        // A device's token may not read bucket definitions, so read a value to learn whether the
+        // bucket exists.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
             let mut first = client.send(Method::GET, &path, &[], full_body("")).await?;
@@ -279,6 +285,7 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             while let Some(piece) = first.piece().await? {
                 body.extend_from_slice(&piece);
             }
+
             if serde_json::from_slice(&body)
                 .is_ok_and(|it: ProblemDocument| it.code == "no_such_bucket")
             {
@@ -291,7 +298,7 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             Ok(false)
         }
         _shown_or_refused => {
-            if read::<BucketView>(&shown.json().await?)?.kind != "lww" {
+            if read::<BucketView>(&response.json().await?)?.kind != "lww" {
                 let message = format!(
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
                      --bucket; a missing one is created"
@@ -308,14 +315,14 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
 
 /// Runs to the end or until Ctrl-C, with the figures so far on standard error.
 async fn measure(
-    run: Run<'_>,
+    run: LoadRun<'_>,
     waiters: &waiters::Waiters<'_>,
     waiting: usize,
     length: Duration,
 ) -> Result<Tally, Failure> {
     let interrupted = tokio::select! {
-        worked = run.work_off() => {
-            worked.map_err(|error| Failure::io("waiting for a request's time", &error))?;
+        result = run.run_to_end() => {
+            result.map_err(|error| Failure::io("waiting for a request's time", &error))?;
             false
         }
         _ = tokio::signal::ctrl_c() => true,
@@ -325,21 +332,23 @@ async fn measure(
     Ok(run.end(interrupted))
 }
 
-async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infallible {
+async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Infallible {
     let bar = ProgressBar::new(time::millis(length));
     if let Ok(style) = ProgressStyle::with_template("[{wide_bar}] {msg} {eta}") {
         bar.set_style(style);
     }
-    let _cleared = Cleared(bar.clone());
+    let _cleared = ClearOnDrop(bar.clone());
+
     let plain = !output::is_terminal();
-    let mut every = tokio::time::interval(BAR_EVERY);
-    for look in 0..=u64::MAX {
-        every.tick().await;
-        if look == 0 {
+    let mut interval = tokio::time::interval(BAR_EVERY);
+    for tick_count in 0..=u64::MAX {
+        interval.tick().await;
+        if tick_count == 0 {
             continue;
         }
+
         bar.set_position(time::millis(run.elapsed()));
-        let figures = run.so_far(|tally| {
+        let figures = run.with_tally(|tally| {
             let answers = tally.answers();
             let p99 = milliseconds(tally.latency_us(99.0));
             format!(
@@ -348,7 +357,8 @@ async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infalli
                 tally.failures()
             )
         });
-        if plain && look.is_multiple_of(PLAIN_EVERY) {
+
+        if plain && tick_count.is_multiple_of(PLAIN_EVERY) {
             output::note(format_args!("{} s: {figures}", run.elapsed().as_secs()));
         }
         bar.set_message(figures);
@@ -356,27 +366,29 @@ async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infalli
     std::future::pending().await
 }
 
-/// Takes the bar off the terminal, however the run ends.
-struct Cleared(ProgressBar);
+/// Clears the progress bar, however the run ends.
+struct ClearOnDrop(ProgressBar);
 
-impl Drop for Cleared {
+impl Drop for ClearOnDrop {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
 }
 
-fn judge(tally: &Tally) -> Done {
-    let troubled = tally.failures() + tally.missed;
+fn check_result(tally: &Tally) -> Done {
+    let unsuccessful = tally.failures() + tally.missed;
     match tally.verdict() {
         Verdict::Good => Ok(()),
-        Verdict::Marred => Err(Failure::new(
+        Verdict::Degraded => Err(Failure::new(
             Exit::CheckWarned,
-            format!("{troubled} requests failed or were missed: no more than one in a thousand"),
+            format!(
+                "{unsuccessful} requests failed or were missed: no more than one in a thousand"
+            ),
         )),
         Verdict::Failed => Err(Failure::new(
             Exit::CheckFailed,
             format!(
-                "{troubled} requests failed or were missed: more than one in a thousand; ask for fewer with --rate"
+                "{unsuccessful} requests failed or were missed: more than one in a thousand; ask for fewer with --rate"
             ),
         )),
     }

@@ -1,5 +1,5 @@
-//! `ringfort logs` and `ringfort log-level`: the log of all nodes from any of them, and what is
-//! logged for a time.
+//! `ringfort logs` reads the log of all nodes through any one of them, and `ringfort log-level`
+//! changes the log level for a limited time.
 
 use clap::Args;
 use hyper::Method;
@@ -65,7 +65,7 @@ pub struct LogLevelArguments {
 /// Runs `ringfort logs`.
 ///
 /// # Errors
-/// Of the node or the way to it; with `--follow` only where there is no way at the beginning.
+/// Fails if a request fails. With `--follow`, a connection that breaks later is reopened.
 pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> Done {
     let mut query = vec![format!("limit={}", arguments.lines)];
     let named = [
@@ -81,14 +81,16 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
         Some(format!("{name}={}", escape(value.as_ref()?.as_bytes())))
     }));
     let path = format!("/v1/logs?{}", query.join("&"));
+
     let page: LogPage = client.get(&path).await?;
-    page.silent.iter().for_each(tell_silent);
+    page.silent.iter().for_each(warn_of_unresponsive_node);
     page.lines.iter().for_each(|line| show(line, as_json));
     if page.next.is_some() && !arguments.follow {
         output::note(
             "there are more lines before these; ask with --until, or for more with --lines",
         );
     }
+
     if arguments.follow {
         follow(client, &path, &page.newest.unwrap_or_default(), as_json).await
     } else {
@@ -105,7 +107,7 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
                 read::<UnresponsiveNodesEvent>(&event.data)?
                     .silent
                     .iter()
-                    .for_each(tell_silent)
+                    .for_each(warn_of_unresponsive_node)
             }
             Ok(Some(event)) => show(&read(&event.data)?, as_json),
             Ok(None) | Err(_) => stream.reopen(client, &path).await?,
@@ -113,7 +115,7 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
     }
 }
 
-/// A line for whoever looks: nothing in it steers the terminal.
+/// Prints a log line, escaped so that it cannot control the terminal.
 fn show(line: &LineView, as_json: bool) {
     output::line(if as_json {
         json!(line).to_string()
@@ -122,15 +124,15 @@ fn show(line: &LineView, as_json: bool) {
     });
 }
 
-fn tell_silent(silent: &SilentView) {
+fn warn_of_unresponsive_node(silent: &SilentView) {
     let name = text::one_line(&silent.name);
     let reason = text::one_line(&silent.reason);
     let from = match &silent.from_box_on_name {
-        Some(on) => {
+        Some(holder) => {
             let until = shown(&silent.box_until);
             format!(
                 "its last lines, until {until}, come from the black box on {}",
-                text::one_line(on)
+                text::one_line(holder)
             )
         }
         None => "no other node has lines of it".to_owned(),
@@ -144,25 +146,26 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
             "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
         return Err(Failure::new(Exit::Usage, message));
     };
+
     let node = Some(json!(arguments.node));
-    let document = SetLogLevelRequest {
+    let request = SetLogLevelRequest {
         target: target.into(),
         level: level.into(),
         lasts: arguments.lasts.clone(),
         node,
     };
-    let done = client
-        .tell(Method::POST, "/v1/log-level", &document)
-        .await?;
+    let response = client.tell(Method::POST, "/v1/log-level", &request).await?;
+
     if as_json {
-        output::json(&done);
+        output::json(&response);
     } else {
         output::line(format_args!(
             "{target} is logged as {level} for {}",
             arguments.lasts
         ));
     }
-    let SetLogLevelResponse { refused, .. } = read(&done)?;
+
+    let SetLogLevelResponse { refused, .. } = read(&response)?;
     let refused: Vec<String> = refused
         .iter()
         .map(|it| format!("machine {}: {}", it.node, it.reason))

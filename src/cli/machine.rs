@@ -17,9 +17,9 @@ use ringfort_base::time;
 use ringfort_cluster::restart;
 use ringfort_diagnostics::inside::Inside;
 
-const ASK_EVERY: Duration = Duration::from_millis(500);
-/// A stop waits for open requests, and a start replays the journal.
-const BACK_WITHIN: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A restart can take long, because a stop waits for open requests and a start replays the journal.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Subcommand, Debug)]
 pub enum CertificateCommand {
@@ -42,6 +42,7 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         output::note("new connections are shown the certificate that the cluster issues");
         return Ok(());
     };
+
     let read = |path: &Path| {
         secret::read_whole(path, PEM_BYTES_MAX)
             .map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
@@ -51,9 +52,10 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         certificate,
         key: key.as_deref().map(read).transpose()?.unwrap_or_default(),
     };
-    let shown = client.tell(Method::PUT, "/v1/certificate", &files).await?;
+
+    let response = client.tell(Method::PUT, "/v1/certificate", &files).await?;
     if as_json {
-        output::json(&shown)
+        output::json(&response)
     } else {
         output::note("new connections are shown the new certificate")
     }
@@ -66,27 +68,32 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
 /// The restart is refused, or the machine does not come back.
 pub async fn restart(client: &Client, machine: &str) -> Done {
     let path = format!("/v1/members/{}", escape(machine.as_bytes()));
-    let ordered = time::mono();
+    let requested_at = time::mono();
     client.ask(Method::POST, &format!("{path}/restart")).await?;
     output::note(format_args!("{machine} restarts ..."));
+
     tokio::time::sleep(restart::RESTART_GAP_MIN).await;
-    while ordered.elapsed() < BACK_WITHIN {
-        if is_back(client, &path, ordered.elapsed()).await == Some(true) {
+    while requested_at.elapsed() < RESTART_TIMEOUT {
+        if has_restarted(client, &path, requested_at.elapsed()).await == Some(true) {
             output::note(format_args!("{machine} serves again"));
             return Ok(());
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     Err(Failure::new(
         Exit::Unavailable,
         format!("{machine} is not back after 5 minutes; see `ringfort status`"),
     ))
 }
 
-async fn is_back(client: &Client, path: &str, since_order: Duration) -> Option<bool> {
+/// Whether the machine runs a new process that is up, and is serving or drained. Returns `None` if
+/// its state cannot be read.
+async fn has_restarted(client: &Client, path: &str, since_request: Duration) -> Option<bool> {
     let inside: Inside = client.get(&format!("{path}/inside")).await.ok()?;
     let Members { members } = client.get("/v1/members").await.ok()?;
     let member = members.iter().find(|member| member.id.0 == inside.node)?;
-    let is_new = inside.process.uptime_s <= since_order.as_secs();
+
+    let is_new = inside.process.uptime_s <= since_request.as_secs();
     Some(is_new && member.state == "up" && (member.serving == "yes" || member.drain.is_some()))
 }

@@ -41,34 +41,37 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
         &client.ask(Method::GET, "/v1/outcomes").await?,
         as_json,
         |view: OutcomesView| {
-            for it in &view.changes {
+            for change in &view.changes {
                 output::line(format_args!(
                     "Since about {}: {}",
-                    cell(&it.since),
-                    cell(&it.headline())
+                    cell(&change.since),
+                    cell(&change.headline())
                 ));
-                it.errors
+                change
+                    .errors
                     .iter()
-                    .chain(&it.effects)
-                    .chain(&it.beside)
-                    .chain(&it.linked)
-                    .chain([&it.to_do])
+                    .chain(&change.effects)
+                    .chain(&change.beside)
+                    .chain(&change.linked)
+                    .chain([&change.to_do])
                     .filter(|text| !text.is_empty())
                     .for_each(|text| output::line(format_args!("  {}", cell(text))));
-                it.shortly_before.iter().for_each(|text| {
-                    output::line(format_args!("  Shortly before, {}", cell(text)))
-                });
+                for event in &change.shortly_before {
+                    output::line(format_args!("  Shortly before, {}", cell(event)));
+                }
             }
+
             match (view.changes.is_empty(), view.caveat.as_str()) {
                 (true, _) => output::line(format_args!("There is no lasting change.")),
                 (false, "") => {}
                 (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
             }
+
             output::line(format_args!(""));
-            let row = |it: SeriesView| {
-                let [minute, hour, day] =
-                    [it.last_minute, it.last_hour, it.last_day].map(|mean| it.in_words(mean));
-                [minute, hour, day, it.mean_time(), it.text]
+            let row = |series: SeriesView| {
+                let [minute, hour, day] = [series.last_minute, series.last_hour, series.last_day]
+                    .map(|mean| series.in_words(mean));
+                [minute, hour, day, series.mean_time(), series.text]
             };
             print_table(
                 view.series,
@@ -86,24 +89,30 @@ async fn requests(client: &Client, as_json: bool) -> Done {
         &client.ask(Method::GET, "/v1/requests").await?,
         as_json,
         |view: LoadView| {
-            let slow = |it: SlowRequest| {
-                let [all, slot, body, work] =
-                    [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
+            let slow = |request: SlowRequest| {
+                let [all, slot, body, work] = [
+                    request.time_us,
+                    request.admission_us,
+                    request.body_us,
+                    request.work_us,
+                ]
+                .map(latency);
                 [
                     all,
                     slot,
                     body,
                     work,
-                    it.at,
-                    it.machine,
-                    it.series.subject(),
-                    it.series.result,
+                    request.at,
+                    request.machine,
+                    request.series.subject(),
+                    request.series.result,
                 ]
             };
             let head = [
                 "TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT",
             ];
             print_table(view.slowest, head, slow, "no recent request took 10 ms");
+
             output::line(format_args!(""));
             let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
             print_table(
@@ -112,13 +121,14 @@ async fn requests(client: &Client, as_json: bool) -> Done {
                 key,
                 "no key stands out",
             );
+
             output::line(format_args!(""));
-            let pool = |it: PoolView| {
+            let pool = |pool: PoolView| {
                 [
-                    it.machine,
-                    it.what,
-                    it.used.to_string(),
-                    it.limit.to_string(),
+                    pool.machine,
+                    pool.what,
+                    pool.used.to_string(),
+                    pool.limit.to_string(),
                 ]
             };
             print_table(
@@ -137,26 +147,27 @@ async fn refused(client: &Client, as_json: bool) -> Done {
         &client.ask(Method::GET, "/v1/refused").await?,
         as_json,
         |view: RefusalsView| {
-            let row = |it: RefusalView| {
-                let token = it.token_label();
-                let state = if it.keeps_failing {
+            let row = |refusal: RefusalView| {
+                let token = refusal.token_label();
+                let state = if refusal.keeps_failing {
                     "keeps failing"
                 } else {
                     ""
                 }
                 .to_owned();
                 [
-                    it.code,
+                    refusal.code,
                     token,
-                    text(it.bucket),
-                    it.count.to_string(),
-                    it.first,
-                    it.last,
-                    text(it.from),
+                    text(refusal.bucket),
+                    refusal.count.to_string(),
+                    refusal.first,
+                    refusal.last,
+                    text(refusal.from),
                     state,
-                    text(it.reason),
+                    text(refusal.reason),
                 ]
             };
+
             let head = [
                 "CODE",
                 "TOKEN",
@@ -188,6 +199,7 @@ async fn availability(client: &Client, as_json: bool) -> Done {
             output::line(format_args!(
                 "All data could be read and written {percent} % of the time since {since}."
             ));
+
             let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
             print_table(
                 view.outages,
@@ -200,12 +212,13 @@ async fn availability(client: &Client, as_json: bool) -> Done {
     )
 }
 
-pub(crate) fn note_unanswered(all: &[Unanswered]) {
-    all.iter().for_each(|it| {
+/// Notes each machine that is missing from a result, with the reason.
+pub(crate) fn note_unanswered(machines: &[Unanswered]) {
+    for unanswered in machines {
         output::note(format_args!(
             "{} is left out: {}",
-            cell(&it.machine),
-            cell(&it.why)
-        ))
-    });
+            cell(&unanswered.machine),
+            cell(&unanswered.why)
+        ));
+    }
 }

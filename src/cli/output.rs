@@ -1,5 +1,5 @@
-//! What commands print: results to standard output, everything else to standard error. The only
-//! place that prints.
+//! All output of the commands goes through this module. Results go to standard output, and
+//! everything else to standard error.
 
 use std::io::{IsTerminal, Write};
 
@@ -10,18 +10,18 @@ use ringfort_base::exit::Exit;
 
 mod escape;
 
-/// A command's end that is not success: a status for scripts and sentences for people.
+/// Why a command failed, with an exit status for scripts and a message for people.
 #[derive(Debug)]
 pub struct Failure {
     pub exit: Exit,
-    /// What happened, whether anything changed, what to do. Empty where all is said already.
+    /// What happened, whether anything changed, and what to do. It is empty if the command has
+    /// already printed the details.
     pub message: String,
     /// The code of the problem document, if a node has refused a request.
     pub code: Option<String>,
 }
 
 impl Failure {
-    /// A failure.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self {
             exit,
@@ -34,7 +34,8 @@ impl Failure {
         self.code.as_deref() == Some(code)
     }
 
-    /// Equal for repeats of one failure, although each message has a new request id.
+    /// Returns a text that is equal for repeats of one failure, although each message has a new
+    /// request id.
     pub fn identity(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
     }
@@ -43,7 +44,7 @@ impl Failure {
         Self::new(Exit::NoInput, format!("there is no {noun} `{name}`"))
     }
 
-    /// Reading or writing `what` failed.
+    /// Describes an error in reading or writing `what`.
     pub fn io(what: impl std::fmt::Display, error: &std::io::Error) -> Self {
         let is_no_file = [
             std::io::ErrorKind::NotFound,
@@ -58,19 +59,19 @@ impl Failure {
 /// What a command returns.
 pub type Done = Result<(), Failure>;
 
-/// A line of the result. A reader that has gone away is no failure.
+/// Prints a line of the result. A closed standard output is ignored.
 pub fn line(text: impl std::fmt::Display) {
-    let _gone = writeln!(std::io::stdout(), "{}", escape::lines(text));
+    let _may_be_closed = writeln!(std::io::stdout(), "{}", escape::lines(text));
 }
 
-/// A JSON document of the result.
+/// Prints a result as indented JSON.
 pub fn json(document: &Value) {
     line(format_args!("{document:#}"));
 }
 
-/// Reads an answer as the type that the node wrote it from.
-pub fn read<T: DeserializeOwned>(answer: &Value) -> Result<T, Failure> {
-    T::deserialize(answer).map_err(|error| {
+/// Deserializes a response into the type from which the node serialized it.
+pub fn read<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
+    T::deserialize(response).map_err(|error| {
         Failure::new(
             Exit::BadData,
             format!("the answer is not understood: {error}; use the command of the node's release"),
@@ -78,22 +79,22 @@ pub fn read<T: DeserializeOwned>(answer: &Value) -> Result<T, Failure> {
     })
 }
 
-/// Prints an answer for people. With `--json` it stays as it came, including fields that only a
-/// newer node has.
-pub fn answer<T: DeserializeOwned>(answer: &Value, as_json: bool, print: impl FnOnce(T)) -> Done {
+/// Prints a response with `print`. With `--json` it is printed unchanged, including fields that
+/// only a newer node has.
+pub fn answer<T: DeserializeOwned>(response: &Value, as_json: bool, print: impl FnOnce(T)) -> Done {
     if as_json {
-        json(answer)
+        json(response)
     } else {
-        print(read(answer)?)
+        print(read(response)?)
     }
     Ok(())
 }
 
-/// Bytes of the result: unchanged for a file or a pipe, with control characters escaped for a
-/// terminal.
+/// Writes bytes of the result: unchanged to a file or a pipe, and with control characters escaped
+/// to a terminal.
 ///
 /// # Errors
-/// Where standard output takes no more.
+/// Fails if standard output is closed or full.
 pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     if out.is_terminal() {
@@ -104,19 +105,19 @@ pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
     out.flush()
 }
 
-/// A line about the work.
+/// Prints a line of progress or advice to standard error.
 pub fn note(text: impl std::fmt::Display) {
-    let _full = writeln!(std::io::stderr(), "{}", escape::lines(text));
+    let _best_effort = writeln!(std::io::stderr(), "{}", escape::lines(text));
 }
 
-/// A question that is answered behind it.
-pub fn question(text: impl std::fmt::Display) {
-    let _full = write!(std::io::stderr(), "{}", escape::lines(text));
+/// Prints a prompt to standard error, without a line end.
+pub fn print_prompt(text: impl std::fmt::Display) {
+    let _best_effort = write!(std::io::stderr(), "{}", escape::lines(text));
 }
 
-/// A failure. Where its file may not grow any more the status still tells.
+/// Prints a failure. If standard error cannot be written, the exit status still reports it.
 pub fn error(text: impl std::fmt::Display) {
-    let _full = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
+    let _best_effort = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
 }
 
 /// Prints the `warnings` of a node's answer.
@@ -125,12 +126,12 @@ pub fn warnings(all: &[String]) {
         .for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
-/// Whether a person sees standard error.
+/// Whether standard error is a terminal.
 pub fn is_terminal() -> bool {
     std::io::stderr().is_terminal()
 }
 
-/// Rows with aligned columns.
+/// Prints rows with aligned columns.
 pub fn table(rows: &[Vec<String>]) {
     let rows = escape::cells(rows);
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -143,6 +144,7 @@ pub fn table(rows: &[Vec<String>]) {
     let widths: Vec<usize> = (0..columns)
         .map(|column| width(column).unwrap_or(0))
         .collect();
+
     for row in rows {
         let cells: Vec<String> = row
             .iter()

@@ -1,4 +1,4 @@
-//! Where a node is and how it is configured: the arguments of `run`, and `config`, `paths`.
+//! The options that locate and configure a node, and the commands `config` and `paths`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -56,10 +56,10 @@ pub struct RunArguments {
 }
 
 impl RunArguments {
-    /// What lets this machine into a cluster, if anything.
+    /// Returns the token of `--join`, if that option is given.
     ///
     /// # Errors
-    /// It is no token, or its file cannot be read.
+    /// Fails if the token is malformed, or its file cannot be read.
     pub fn join_token(&self) -> Result<Option<JoinToken>, Failure> {
         let Some(given) = &self.join else {
             return Ok(None);
@@ -74,21 +74,22 @@ impl RunArguments {
                 String::from_utf8_lossy(&bytes).into_owned()
             }
         };
+
         let token = JoinToken::parse(&text);
         token.map(Some).map_err(|error| {
             Failure::new(Exit::Usage, format!("--join: {error}; nothing was started"))
         })
     }
 
-    /// The configuration with these flags on top.
+    /// Loads the configuration, and overrides it with these flags.
     pub fn load(&self) -> Result<Config, Failure> {
         self.read()
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
-    /// The same for a command that writes to the data directory. Root takes no file that it merely
-    /// found in another user's data directory: that user could point `data` or `backup_dir`
-    /// anywhere.
+    /// Loads the configuration for a command that writes to the data directory. Root refuses a file
+    /// that it merely found in another user's data directory, because that user could point `data`
+    /// or `backup_dir` anywhere.
     ///
     /// # Errors
     /// A configuration failure, or [`Exit::Denied`].
@@ -97,9 +98,13 @@ impl RunArguments {
         let found = config
             .file()
             .filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
-        let Some(file) = found.filter(|_| rustix::process::geteuid().is_root()) else {
+        let Some(file) = found else {
             return Ok(config);
         };
+        if !rustix::process::geteuid().is_root() {
+            return Ok(config);
+        }
+
         let dir = file.parent().unwrap_or(file);
         for (path, metadata) in [(dir, dir.metadata()), (file, file.symlink_metadata())] {
             let owner = metadata
@@ -119,16 +124,16 @@ impl RunArguments {
         Ok(config)
     }
 
-    /// The same, for who has started already.
+    /// Like [`Self::load`], but returns the plain error, for a node that is already running.
     ///
     /// # Errors
-    /// [`ConfigError`] for the first thing wrong.
+    /// Returns a [`ConfigError`] for the first problem.
     pub fn read(&self) -> Result<Config, ConfigError> {
         Config::load(self.config.as_deref(), std::env::vars_os(), &self.flags())
     }
 
-    /// Where the data is, as far as a configuration says so that may be refused.
-    pub fn data_despite(&self) -> PathBuf {
+    /// Returns the data directory, even if the configuration is invalid.
+    pub fn lenient_data_dir(&self) -> PathBuf {
         lenient::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
     }
 
@@ -185,15 +190,17 @@ pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
 }
 
 fn check(config: &Config) -> Done {
-    let bad = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Config, format!("{error}; nothing was changed"))
     };
+
     let mut warnings = config.warnings.clone();
-    if let Some((certificate, key)) = config.tls_files().map_err(|error| bad(&error))? {
-        let shown =
-            certificate::customers(&Files { certificate, key }).map_err(|error| bad(&error))?;
-        warnings.extend(shown.view.warning(WallTime::now().as_millis()));
+    if let Some((certificate, key)) = config.tls_files().map_err(|error| invalid(&error))? {
+        let loaded =
+            certificate::customers(&Files { certificate, key }).map_err(|error| invalid(&error))?;
+        warnings.extend(loaded.view.warning(WallTime::now().as_millis()));
     }
+
     warnings.iter().for_each(output::note);
     if warnings.is_empty() {
         output::note("the configuration is good");
@@ -205,24 +212,24 @@ fn check(config: &Config) -> Done {
 /// Runs `ringfort config reload`.
 ///
 /// # Errors
-/// Of the node, which goes on as before then, or the way to it.
+/// Fails if the node cannot be reached or refuses the reload. It then keeps its configuration.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
     output::answer(
         &client.ask(Method::POST, "/v1/config/reload").await?,
         as_json,
-        |done: Reloaded| {
-            done.warnings.iter().for_each(output::note);
-            match done.changed.as_slice() {
+        |reloaded: Reloaded| {
+            reloaded.warnings.iter().for_each(output::note);
+            match reloaded.changed.as_slice() {
                 [] => output::note("no value changed"),
                 changed => output::note(format_args!("changed: {}", changed.join(", "))),
             }
-            if done.certificate_changed {
+            if reloaded.certificate_changed {
                 output::note("new connections are shown the new certificate");
             }
-            if !done.needs_restart.is_empty() {
+            if !reloaded.needs_restart.is_empty() {
                 output::note(format_args!(
                     "needs a restart: {}",
-                    done.needs_restart.join(", ")
+                    reloaded.needs_restart.join(", ")
                 ));
             }
         },
@@ -239,6 +246,7 @@ fn show(config: &Config, as_json: bool) {
         output::json(&config.rows().map(row).collect());
         return;
     }
+
     let mut rows = vec![
         ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"]
             .map(str::to_owned)
@@ -261,6 +269,7 @@ fn show(config: &Config, as_json: bool) {
             help.to_owned(),
         ]);
     }
+
     output::table(&rows);
     config.warnings.iter().for_each(output::note);
 }
@@ -280,6 +289,7 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
         ("data", config.data()),
         ("control_socket", config.control_socket()),
     ];
+
     if as_json {
         output::json(
             &rows

@@ -1,4 +1,4 @@
-//! `ringfort plan`: what moves where, before it moves.
+//! `ringfort plan` shows which partitions a layout change would move, and commits or cancels it.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -50,26 +50,28 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
     Ok(())
 }
 
-/// Losses are accepted for those that the node names as removed, as it shows them now.
+/// Commits a plan. With `accept_loss`, it accepts data loss for the machines that the node
+/// currently lists as removed.
 async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) -> Done {
     let removed = if accept_loss {
         client.get::<PlansView>("/v1/plan").await?.removed
     } else {
         Vec::new()
     };
-    let document = CommitPlanRequest {
+
+    let request = CommitPlanRequest {
         version: number,
         accept_loss: removed.into_iter().collect(),
     };
     output::answer(
         &client
-            .tell(Method::POST, "/v1/plan/commit", &document)
+            .tell(Method::POST, "/v1/plan/commit", &request)
             .await?,
         as_json,
-        |done: CommitPlanResponse| {
+        |response: CommitPlanResponse| {
             output::note(format_args!(
                 "plan {} has begun; `ringfort ring` shows how far it is",
-                done.committed
+                response.committed
             ));
         },
     )
@@ -88,6 +90,7 @@ fn show(
             shown(removed).replace(',', ", machine ")
         ));
     }
+
     let Some(plan) = plan else {
         let commits = if commit == LayoutCommit::Auto {
             "; plans commit themselves here"
@@ -96,6 +99,7 @@ fn show(
         };
         return output::note(format_args!("nothing is staged{commits}"));
     };
+
     let may_be_lost =
         |it: Margins| format!("{} machines, {} zones", shown(it.machines), shown(it.zones));
     print_pairs(&[
@@ -109,10 +113,19 @@ fn show(
         ("may be lost meanwhile", may_be_lost(plan.during)),
         ("may be lost then", may_be_lost(plan.after)),
     ]);
+
     let head = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
-    print_fields(plan.nodes, &head, |it| {
-        (it.id, it.name, it.before, it.after, it.gains, it.loses)
+    print_fields(plan.nodes, &head, |node| {
+        (
+            node.id,
+            node.name,
+            node.before,
+            node.after,
+            node.gains,
+            node.loses,
+        )
     });
+
     output::note(format_args!(
         "`ringfort plan commit {}` begins it",
         plan.version

@@ -71,14 +71,14 @@ fn path_of(parts: &[&String]) -> String {
 }
 
 fn print_ids(ids: Vec<Present>) {
-    let row = |it: Present| {
-        let value = it.shown();
+    let row = |entry: Present| {
+        let value = entry.shown();
         [
-            it.id,
-            it.state,
-            it.machines.join(", "),
-            it.since,
-            it.ttl,
+            entry.id,
+            entry.state,
+            entry.machines.join(", "),
+            entry.since,
+            entry.ttl,
             value,
         ]
     };
@@ -125,24 +125,28 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         ),
         PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
     };
-    let answer = client
+
+    let response = client
         .send(method, &path, &[], full_body(body.unwrap_or_default()))
         .await?
         .json()
         .await?;
+
     match command {
         PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
-        _ if as_json => output::json(&answer),
+        _ if as_json => output::json(&response),
         PresenceCommand::Ls { .. } => {
-            let Listing { ids, next, .. } = read(&answer)?;
+            let Listing { ids, next, .. } = read(&response)?;
             print_ids(ids);
-            next.inspect(|next| output::note(format_args!("more ids: add --after {next}")));
+            if let Some(next) = next {
+                output::note(format_args!("more ids: add --after {next}"));
+            }
         }
-        PresenceCommand::Count { .. } => output::line(read::<Listing>(&answer)?.count),
-        PresenceCommand::Show { .. } => print_ids(vec![read(&answer)?]),
+        PresenceCommand::Count { .. } => output::line(read::<Listing>(&response)?.count),
+        PresenceCommand::Show { .. } => print_ids(vec![read(&response)?]),
         PresenceCommand::Put { id, .. } => output::note(format_args!(
             "{id} is present for {}",
-            read::<PresenceReceipt>(&answer)?.ttl
+            read::<PresenceReceipt>(&response)?.ttl
         )),
     }
     Ok(())

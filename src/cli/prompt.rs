@@ -19,7 +19,7 @@ const BACKSPACE: [u8; 2] = [8, 127];
 /// Asks for a new password, on a terminal twice.
 ///
 /// # Errors
-/// Where the two differ, it was broken off, or nothing can be read.
+/// Fails if the two entries differ, the user cancels, or the input cannot be read.
 pub fn new_password() -> Result<String, Failure> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
@@ -30,6 +30,7 @@ pub fn new_password() -> Result<String, Failure> {
             .map_err(|error| Failure::io("standard input", &error))?;
         return Ok(line.trim_end_matches(['\n', '\r']).to_owned());
     }
+
     let first = hidden("password (it is not shown): ")?;
     if hidden("the same again: ")? == first {
         return Ok(first);
@@ -40,27 +41,30 @@ pub fn new_password() -> Result<String, Failure> {
     ))
 }
 
-/// Whether somebody sits at a terminal who reads a question and can answer it.
-pub fn can_ask() -> bool {
+/// Whether both standard input and standard error are terminals, so that a user can see a prompt
+/// and respond.
+pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && output::is_terminal()
 }
 
-/// Asks somebody who sits at a terminal to type `word` before `what` happens, which cannot be
-/// undone. A script has decided.
+/// Asks the user to type `confirmation` before an irreversible action, which `what` describes.
+/// Without a terminal it succeeds at once, so that scripts can run.
 ///
 /// # Errors
-/// Where something else was typed.
-pub fn confirm(what: &str, word: &str) -> Done {
-    if !can_ask() {
+/// Fails if the user types anything else.
+pub fn confirm(what: &str, confirmation: &str) -> Done {
+    if !is_interactive() {
         return Ok(());
     }
-    output::question(format_args!("{what}\nType `{word}` to go on: "));
+
+    output::print_prompt(format_args!("{what}\nType `{confirmation}` to go on: "));
     let mut line = String::new();
     io::stdin()
         .lock()
         .read_line(&mut line)
         .map_err(|error| Failure::io("the terminal", &error))?;
-    if line.trim() == word {
+
+    if line.trim() == confirmation {
         return Ok(());
     }
     Err(Failure::new(
@@ -69,14 +73,15 @@ pub fn confirm(what: &str, word: &str) -> Done {
     ))
 }
 
-/// A line typed on the terminal, without an echo.
-pub(crate) fn hidden(question: &str) -> Result<String, Failure> {
+/// Reads a line from the terminal without echoing it.
+pub(crate) fn hidden(prompt: &str) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::io("the terminal", &error);
-    output::question(question);
-    let quiet = Quiet::new().map_err(failed)?;
+    output::print_prompt(prompt);
+    let no_echo = NoEchoGuard::new().map_err(failed)?;
     let typed = read_keys(&mut io::stdin().lock());
-    drop(quiet);
+    drop(no_echo);
     output::note("");
+
     let typed = typed.map_err(failed)?;
     let typed =
         typed.ok_or_else(|| Failure::new(Exit::Usage, "broken off; nothing was changed"))?;
@@ -84,7 +89,7 @@ pub(crate) fn hidden(question: &str) -> Result<String, Failure> {
         .map_err(|_binary| Failure::new(Exit::BadData, "this is not UTF-8; nothing was changed"))
 }
 
-/// Keys up to the end of the line; `None` where it was broken off.
+/// Reads keys up to the end of the line. Returns `None` if the user cancels or the input ends.
 fn read_keys(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut typed: Vec<u8> = Vec::new();
     let mut key = [0];
@@ -98,7 +103,7 @@ fn read_keys(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
             CTRL_C | CTRL_D => return Ok(None),
             CTRL_U => typed.clear(),
             byte if BACKSPACE.contains(&byte) => {
-                // A whole character: its later bytes first.
+                // Remove a whole UTF-8 character: its continuation bytes, and then its first byte.
                 while typed
                     .pop()
                     .is_some_and(|last| last & 0b1100_0000 == 0b1000_0000)
@@ -109,26 +114,26 @@ fn read_keys(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The terminal shows nothing and passes every key on, until this is dropped.
-struct Quiet(Termios);
+/// Turns off echo, line editing and signal keys of the terminal until it is dropped.
+struct NoEchoGuard(Termios);
 
-impl Quiet {
+impl NoEchoGuard {
     fn new() -> io::Result<Self> {
         let before = termios::tcgetattr(io::stdin())?;
-        let mut quiet = before.clone();
-        // Without ISIG: a Ctrl-C comes as a key, so that the terminal is never left without an
-        // echo.
-        quiet
+        let mut no_echo = before.clone();
+        // Without ISIG, Ctrl-C arrives as a key instead of killing the process, so the echo is
+        // always restored.
+        no_echo
             .local_modes
             .remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
-        termios::tcsetattr(io::stdin(), OptionalActions::Flush, &quiet)?;
+        termios::tcsetattr(io::stdin(), OptionalActions::Flush, &no_echo)?;
         Ok(Self(before))
     }
 }
 
-impl Drop for Quiet {
+impl Drop for NoEchoGuard {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing any more.
+        // This fails only if the terminal is gone, and then nothing needs to be restored.
         let _gone = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }

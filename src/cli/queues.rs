@@ -173,26 +173,26 @@ pub async fn run(
         QueueCommand::Waiting { queue } => {
             list(&connect()?, queue, Listing::Waiting, as_json).await
         }
-        QueueCommand::RetryNow(which) => {
+        QueueCommand::RetryNow(arguments) => {
             change_jobs(
                 &connect()?,
-                &which.into(),
+                &arguments.into(),
                 ("/waiting/retry", "retried"),
                 as_json,
             )
             .await
         }
         QueueCommand::Dead { queue } => list(&connect()?, queue, Listing::Dead, as_json).await,
-        QueueCommand::Retry(which) => {
-            change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await
+        QueueCommand::Retry(arguments) => {
+            change_jobs(&connect()?, arguments, ("/dead/retry", "retried"), as_json).await
         }
-        QueueCommand::Drop(which) => {
-            change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await
+        QueueCommand::Drop(arguments) => {
+            change_jobs(&connect()?, arguments, ("/dead/drop", "dropped"), as_json).await
         }
-        QueueCommand::Cancel(which) => {
+        QueueCommand::Cancel(arguments) => {
             change_jobs(
                 &connect()?,
-                &which.into(),
+                &arguments.into(),
                 ("/cancel", "cancelled"),
                 as_json,
             )
@@ -220,11 +220,13 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
         ("tries", tries),
         ("backoff", backoff),
     ];
+
     let path = queue_api_path(
         queue,
         "",
         &options.map(|(name, value)| (name, value.as_deref())),
     );
+
     let body = kv::given(value.as_deref())?;
     let mut headers = vec![(
         "content-type",
@@ -253,21 +255,21 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
         None => client.ask(Method::GET, "/v1/queue").await?,
     };
 
-    let row = |it: QueueView| {
-        let displaced = if it.displaced > 0 {
-            format!(" (and {} displaced)", it.displaced)
+    let row = |queue: QueueView| {
+        let displaced = if queue.displaced > 0 {
+            format!(" (and {} displaced)", queue.displaced)
         } else {
             String::new()
         };
         let [ready, running, delayed, dead] =
-            [it.ready, it.running, it.delayed, it.dead].map(|count| count.to_string());
+            [queue.ready, queue.running, queue.delayed, queue.dead].map(|count| count.to_string());
         [
-            it.name,
+            queue.name,
             ready,
             running,
             delayed,
             dead + &displaced,
-            table::text(it.oldest),
+            table::text(queue.oldest),
         ]
     };
     let empty_message = "There is no queue. Create one with `ringfort queue create NAME`.";
@@ -372,19 +374,19 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
 
 async fn change_jobs(
     client: &Client,
-    which: &Selection,
+    arguments: &Selection,
     (suffix, verb): (&str, &str),
     as_json: bool,
 ) -> Done {
     let selection = JobSelection {
-        id: which.id.clone(),
-        group: which.group.clone(),
-        all: which.all,
+        id: arguments.id.clone(),
+        group: arguments.group.clone(),
+        all: arguments.all,
     };
     let response = client
         .tell(
             Method::POST,
-            &queue_api_path(&which.queue, suffix, &[]),
+            &queue_api_path(&arguments.queue, suffix, &[]),
             &selection,
         )
         .await?;
@@ -402,7 +404,7 @@ async fn change_jobs(
             Exit::TryAgain,
             format!("{left} stay dead, because their group is full"),
         )),
-        JobsChanged { jobs: 0, .. } if which.id.is_some() => Err(Failure::new(
+        JobsChanged { jobs: 0, .. } if arguments.id.is_some() => Err(Failure::new(
             Exit::NoInput,
             format!("no job with this id can be {verb}"),
         )),

@@ -1,5 +1,5 @@
-//! `ringfort recover control`: a survivor goes on alone after the majority of the voters is lost
-//! for ever.
+//! `ringfort recover control` lets a surviving node continue alone after the majority of the voters
+//! is permanently lost.
 
 use clap::{Args, Subcommand};
 
@@ -34,8 +34,8 @@ pub struct RecoverArguments {
 /// Runs `ringfort recover`.
 ///
 /// # Errors
-/// 77 where it was only looked at, 69 where another node is to be asked instead, others where it
-/// could not work.
+/// The exit status is 77 if the loss was only previewed, and 69 if the recovery is refused on this
+/// node. Other statuses mean that it could not run.
 pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
     let data = place.load_to_write()?.data();
@@ -48,11 +48,12 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
             Failure::new(Exit::Io, format!("{message}; nothing was changed"))
         }
     };
-    let asks = *accept_loss && prompt::can_ask();
-    let mut outcome = recover::recover(&data, *accept_loss && !asks)
+
+    let needs_confirmation = *accept_loss && prompt::is_interactive();
+    let mut outcome = recover::recover(&data, *accept_loss && !needs_confirmation)
         .await
         .map_err(failed)?;
-    if asks && let Outcome::Surveyed(survey) = &outcome {
+    if needs_confirmation && let Outcome::Surveyed(survey) = &outcome {
         show(survey, "will be given up", false);
         prompt::confirm(
             "After this, never start any of the lost machines again.",
@@ -60,6 +61,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
         )?;
         outcome = recover::recover(&data, true).await.map_err(failed)?;
     }
+
     match outcome {
         Outcome::Refused(reason) => Err(Failure::new(
             Exit::Unavailable,
@@ -110,6 +112,7 @@ fn show(survey: &Survey, heading: &str, as_json: bool) {
         output::json(&serde_json::to_value(survey).unwrap_or_default());
         return;
     }
+
     output::line(format_args!(
         "node {} of cluster {}, generation {}; its voters:",
         survey.node, survey.cluster, survey.generation
@@ -122,9 +125,9 @@ fn show(survey: &Survey, heading: &str, as_json: bool) {
         ]
     };
     output::table(&survey.voters.iter().map(row).collect::<Vec<_>>());
+
     output::line(format_args!("{heading}:"));
-    survey
-        .given_up
-        .iter()
-        .for_each(|item| output::line(format_args!("- {item}")));
+    for item in &survey.given_up {
+        output::line(format_args!("- {item}"));
+    }
 }

@@ -32,13 +32,13 @@ pub enum RegisterCommand {
     /// Show who holds an id, and who is next
     Show {
         #[command(flatten)]
-        id: Id,
+        id: IdArguments,
         /// Print its state instead
         #[arg(long)]
         state: bool,
     },
     /// Take an id away from its holder
-    Free(Id),
+    Free(IdArguments),
     /// List refused states, or print one
     Refused {
         /// The register
@@ -49,13 +49,13 @@ pub enum RegisterCommand {
         kept: Option<String>,
     },
     /// Make a refused state the present one, and free the id
-    Restore(Kept),
+    Restore(RefusedStateArguments),
     /// Remove a refused state
-    Discard(Kept),
+    Discard(RefusedStateArguments),
 }
 
 #[derive(Args, Debug)]
-pub struct Id {
+pub struct IdArguments {
     /// The register
     name: String,
     /// The id
@@ -63,9 +63,9 @@ pub struct Id {
 }
 
 #[derive(Args, Debug)]
-pub struct Kept {
+pub struct RefusedStateArguments {
     #[command(flatten)]
-    id: Id,
+    id: IdArguments,
     /// The name of the refused state [default: the only one of this id]
     kept: Option<String>,
 }
@@ -76,18 +76,20 @@ fn path_of(parts: &[&str]) -> String {
     })
 }
 
-impl Id {
+impl IdArguments {
     fn path(&self, rest: &str) -> String {
         path_of(&[&self.name, &self.id]) + rest
     }
 }
 
-impl Kept {
-    /// The name of the state, escaped for a URL.
+impl RefusedStateArguments {
+    /// Returns the name of the refused state, escaped for a URL. If none was given, the id must
+    /// have exactly one.
     async fn name(&self, client: &Client) -> Result<String, Failure> {
         if let Some(kept) = &self.kept {
             return Ok(escape(kept.as_bytes()));
         }
+
         match all_refused(client, &self.id.path("/refused"))
             .await?
             .as_slice()
@@ -129,10 +131,10 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             kept: Some(kept),
         } => print_state(client, &path_of(&[name, id, "refused", kept])).await,
         RegisterCommand::Refused { name, id, .. } => {
-            let of_all = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
+            let path_for_all_ids = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
             let path = id
                 .as_ref()
-                .map_or_else(of_all, |id| path_of(&[name, id, "refused"]));
+                .map_or_else(path_for_all_ids, |id| path_of(&[name, id, "refused"]));
             output::answer(
                 &json!({ "refused": all_refused(client, &path).await? }),
                 as_json,
@@ -223,15 +225,16 @@ fn id_text(id: Option<String>, base64: Option<String>) -> String {
 }
 
 fn print_ids(ids: Vec<IdView>) {
-    let row = |it: IdView| {
-        let [holder, next] = [it.holder, it.next].map(|program| text(program.map(|it| it.name)));
+    let row = |view: IdView| {
+        let [holder, next] =
+            [view.holder, view.next].map(|program| text(program.map(|it| it.name)));
         [
-            id_text(it.id, it.id_b64),
+            id_text(view.id, view.id_b64),
             holder,
-            text(it.since),
-            it.fence.to_string(),
+            text(view.since),
+            view.fence.to_string(),
             next,
-            text(it.size.map(units::size)),
+            text(view.size.map(units::size)),
         ]
     };
     print_table(
@@ -243,14 +246,14 @@ fn print_ids(ids: Vec<IdView>) {
 }
 
 fn print_refused(states: RefusedStates) {
-    let row = |it: RefusedView| {
+    let row = |state: RefusedView| {
         [
-            id_text(it.id, it.id_b64),
-            it.name,
-            it.fence.to_string(),
-            it.by,
-            it.at,
-            units::size(it.size),
+            id_text(state.id, state.id_b64),
+            state.name,
+            state.fence.to_string(),
+            state.by,
+            state.at,
+            units::size(state.size),
         ]
     };
     print_table(

@@ -1,5 +1,5 @@
-//! `ringfort rescue`: why a node does not come up and how to go on, through the control socket
-//! where a node or its rescue console is there, else from the files of its directory, without any
+//! `ringfort rescue` explains why a node does not start, and what to do. It uses the control socket
+//! if a node or its rescue console responds, and otherwise reads the data directory. It needs no
 //! network.
 
 use clap::Args;
@@ -35,33 +35,38 @@ pub struct RescueArguments {
 /// Runs `ringfort rescue`.
 ///
 /// # Errors
-/// 66 where there is no node, 69 where none is there to be tried again, others of the way to it.
+/// The exit status is 66 if the directory holds no node, and 69 if `--again` finds no running
+/// process. Other statuses come from the request.
 pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
     let config = arguments.place.load()?;
-    let seen = look(&config).await?;
-    let state = match read(&seen)? {
+    let view = fetch_view(&config).await?;
+    let state = match read(&view)? {
         RescueView::Rescued(overview) => overview.state,
         RescueView::Well(well) => well.state,
     };
+
     if arguments.back {
-        return back(&arguments.place.load_to_write()?, state).await;
+        return roll_back(&arguments.place.load_to_write()?, state).await;
     }
     if arguments.again && state != State::Well {
-        return again(&config, state).await;
+        return retry_start(&config, state).await;
     }
-    output::answer(&seen, as_json, show)
+
+    output::answer(&view, as_json, show)
 }
 
-/// Who answers at the socket says it; where nobody does, the files.
-async fn look(config: &Config) -> Result<Value, Failure> {
+/// Requests the rescue view through the control socket. If nothing responds, builds it from the
+/// files.
+async fn fetch_view(config: &Config) -> Result<Value, Failure> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     if config.control_socket().exists()
-        && let Ok(answer) = client
+        && let Ok(response) = client
             .send(Method::GET, "/v1/rescue", &[], full_body(""))
             .await
     {
-        return answer.json().await;
+        return response.json().await;
     }
+
     let data = config.data();
     if !data.join("identity").is_dir() {
         return Err(Failure::new(
@@ -72,15 +77,16 @@ async fn look(config: &Config) -> Result<Value, Failure> {
             ),
         ));
     }
-    let seen = DataLocation {
+
+    let view = DataLocation {
         data,
         reserve: config.disk_reserve(),
     }
     .stopped();
-    serde_json::to_value(seen).map_err(|error| Failure::new(Exit::Internal, error.to_string()))
+    serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error.to_string()))
 }
 
-async fn again(config: &Config, state: State) -> Done {
+async fn retry_start(config: &Config, state: State) -> Done {
     match state {
         State::Rescue => {
             let client = Client::new(Target::Socket(config.control_socket()), None);
@@ -98,7 +104,7 @@ async fn again(config: &Config, state: State) -> Done {
     }
 }
 
-async fn back(config: &Config, state: State) -> Done {
+async fn roll_back(config: &Config, state: State) -> Done {
     let data = config.data();
     match state {
         State::Rescue => {
@@ -125,8 +131,8 @@ async fn back(config: &Config, state: State) -> Done {
     Ok(())
 }
 
-fn show(seen: RescueView) {
-    let seen = match seen {
+fn show(view: RescueView) {
+    let view = match view {
         RescueView::Rescued(overview) => *overview,
         RescueView::Well(Well { name, .. }) => {
             return output::line(format_args!(
@@ -134,23 +140,25 @@ fn show(seen: RescueView) {
             ));
         }
     };
-    let who = format!("machine `{}`", seen.name);
-    output::line(if seen.state == State::Rescue {
+
+    let machine = format!("machine `{}`", view.name);
+    output::line(if view.state == State::Rescue {
         let failed = format!(
             "failed to start {} times in a row since {}",
-            seen.ends,
-            shown(seen.since)
+            view.ends,
+            shown(view.since)
         );
         format!(
-            "RESCUE: {who} {failed}; devices get no answer from it; the next try is at {}",
-            shown(seen.next_try)
+            "RESCUE: {machine} {failed}; devices get no answer from it; the next try is at {}",
+            shown(view.next_try)
         )
     } else {
         format!(
-            "nothing of {who} answers: it is stopped, or between two starts; this is from its files"
+            "nothing of {machine} answers: it is stopped, or between two starts; this is from its files"
         )
     });
-    if let Some(last) = seen.last {
+
+    if let Some(last) = view.last {
         output::line(format_args!(
             "last end: {} at {}: {}",
             last.kind.name(),
@@ -158,46 +166,48 @@ fn show(seen: RescueView) {
             last.reason
         ));
     }
-    output::line(seen.means);
-    section(
+    output::line(view.means);
+
+    print_section(
         "How to go on",
-        seen.steps
+        view.steps
             .iter()
-            .map(|step| join(&step.words, &step.command)),
+            .map(|step| format_step(&step.words, &step.command)),
     );
-    section(
+    print_section(
         "Disk",
-        seen.checks
+        view.checks
             .iter()
             .map(|it| format!("{:<5} {}: {}", shown(it.verdict), it.name, it.detail)),
     );
-    let crashes = seen.crashes.iter().map(|it| {
+
+    let crashes = view.crashes.iter().map(|crash| {
         format!(
             "{} {} {}: {}",
-            it.at,
-            it.kind.name(),
-            it.id.as_str(),
-            it.reason
+            crash.at,
+            crash.kind.name(),
+            crash.id.as_str(),
+            crash.reason
         )
     });
-    section("Crash reports, the newest first", crashes);
-    section("What it said last", seen.log.into_iter());
+    print_section("Crash reports, the newest first", crashes);
+    print_section("What it said last", view.log.into_iter());
 }
 
-fn join(words: &str, command: &str) -> String {
+fn format_step(description: &str, command: &str) -> String {
     if command.is_empty() {
-        words.to_owned()
+        description.to_owned()
     } else {
-        format!("{words}\n    {command}")
+        format!("{description}\n    {command}")
     }
 }
 
-fn section(name: &str, lines: impl Iterator<Item = String>) {
+fn print_section(name: &str, lines: impl Iterator<Item = String>) {
     let lines: Vec<String> = lines.collect();
     if !lines.is_empty() {
         output::line(format_args!("\n{name}"));
-        lines
-            .iter()
-            .for_each(|line| output::line(format_args!("  {line}")));
+        for line in &lines {
+            output::line(format_args!("  {line}"));
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Secrets on their way in: from a file, a credential of the service manager or standard input,
-//! never from an argument, which every process of the machine can read.
+//! Reads secrets from a file, a credential of the service manager or standard input. They are never
+//! taken from an argument, which every process on the machine can read.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,8 @@ use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{file, user_file};
 
-/// The first line of a file; `-` is standard input, `credential:NAME` one of the service manager's.
+/// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a credential of
+/// the service manager.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
     let bad = |reason| {
         Failure::new(
@@ -20,6 +21,7 @@ pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
             format!("{} {reason}; nothing was sent", path.display()),
         )
     };
+
     let text = read_text(path, SECRET_FILE_BYTES_MAX)?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(bad("has nothing in its first line")),
@@ -27,9 +29,10 @@ pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
     }
 }
 
-/// A whole file as text, without its byte order mark.
+/// Reads a whole file as text, without its byte order mark.
 pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
     let bytes = read_whole(path, max)?;
+
     let advice = if bytes.starts_with(b"\x30\x82") {
         "; convert DER to PEM with `openssl x509 -inform der`"
     } else {
@@ -47,7 +50,7 @@ pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
         .to_owned())
 }
 
-/// PowerShell and Excel write UTF-16 with a byte order mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which PowerShell and Excel write.
 pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
     let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else {
         return String::from_utf8(bytes.to_vec()).ok();
@@ -57,17 +60,19 @@ pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
         .map(String::from)
 }
 
-/// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the
-/// caller's own choice.
+/// Reads a whole file of at most `max` bytes. A pipe, such as a shell's `<(…)`, is accepted,
+/// because the user chose it.
 pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let io = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();
     let limit = max as u64 + 1;
     let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
     let located = located.map_err(|error| Failure::new(Exit::NoInput, error.to_string()))?;
+
     user_file::open(&located)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
         .map_err(io)?;
+
     if bytes.len() > max {
         return Err(Failure::new(
             Exit::BadData,
@@ -80,11 +85,11 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-/// Says so where a file with a secret is open to everyone.
+/// Warns if every user of the machine can read a file that holds a secret.
 pub fn warn_if_open(path: &Path) {
-    let open = std::fs::metadata(path)
+    let is_world_readable = std::fs::metadata(path)
         .is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o004 != 0);
-    if open {
+    if is_world_readable {
         output::note(format_args!(
             "{0} can be read by every user of this machine; run `chmod 600 {0}`",
             path.display()

@@ -1,4 +1,4 @@
-//! `ringfort config set` and its kin: the settings that hold on all machines.
+//! `ringfort config set` and the related commands, for the settings that apply to all machines.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -67,7 +67,7 @@ pub enum SettingCommand {
     },
 }
 
-fn in_short(setting: &SettingView) -> String {
+fn short_value(setting: &SettingView) -> String {
     match &setting.value {
         Some(value) => shared::short(value),
         None if setting.is_set => "(set, and never shown)".to_owned(),
@@ -103,8 +103,9 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
                 as_json,
                 print_change,
             )?;
+
             if key == "may_call" {
-                note_cut_off(client).await;
+                warn_of_blocked_contacts(client).await;
             }
             Ok(())
         }
@@ -136,10 +137,12 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
                 .ask(Method::POST, &format!("{}/test", path(group)))
                 .await?;
             output::answer(&test, as_json, print_trials)?;
-            read::<SettingsTestResult>(&test)?
-                .ok
-                .then_some(())
-                .ok_or_else(|| Failure::new(Exit::CheckFailed, "the test failed"))
+
+            if read::<SettingsTestResult>(&test)?.ok {
+                Ok(())
+            } else {
+                Err(Failure::new(Exit::CheckFailed, "the test failed"))
+            }
         }
     }
 }
@@ -171,21 +174,24 @@ async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
         .map(str::trim)
         .filter(|it| !it.is_empty())
         .collect();
-    let document = PutSettingRequest {
+
+    let request = PutSettingRequest {
         value: all.into_iter().collect(),
     };
     output::answer(
-        &client.tell(Method::PUT, &path(key), &document).await?,
+        &client.tell(Method::PUT, &path(key), &request).await?,
         as_json,
         print_change,
     )
 }
 
-/// The new value replaces the whole list.
-async fn note_cut_off(client: &Client) {
+/// Warns of each address that the cluster needs but may not call. Setting `may_call` replaces the
+/// whole list, so an entry is easily lost.
+async fn warn_of_blocked_contacts(client: &Client) {
     let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else {
         return;
     };
+
     for Contact {
         address, purpose, ..
     } in contacts.iter().filter(|it| !it.allowed)
@@ -199,9 +205,13 @@ async fn note_cut_off(client: &Client) {
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
     let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
-        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => Some(prompt::new_password()?)
-            .filter(|it| !it.is_empty())
-            .ok_or_else(|| bad("the password is empty".to_owned()))?,
+        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => {
+            let password = prompt::new_password()?;
+            if password.is_empty() {
+                return Err(bad("the password is empty".to_owned()));
+            }
+            password
+        }
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => secret::read(file)?
             .reveal()
             .trim_start_matches('\u{feff}')
@@ -224,7 +234,8 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
             ));
         }
     };
-    // The service may not be allowed to read the owner's files.
+
+    // Send the keys themselves, because the service may not be allowed to read this user's files.
     if key == "update_keys" {
         release_keys::inline(&value).map_err(bad)
     } else {
@@ -248,6 +259,7 @@ fn print_change(
         }
     ));
     note_locks(&setting);
+
     if dropped_password && setting.group == "oidc" {
         output::note(
             "the client's secret was for the old issuer, so it is removed; set it with `ringfort config set oidc_secret`",
@@ -264,24 +276,29 @@ fn print_change(
 }
 
 fn print_one(setting: SettingView) {
-    output::line(setting.value.clone().unwrap_or_else(|| in_short(&setting)));
+    output::line(
+        setting
+            .value
+            .clone()
+            .unwrap_or_else(|| short_value(&setting)),
+    );
     note_locks(&setting);
 }
 
 fn print_all(all: SettingsView) {
-    let row = |it: SettingView| {
-        let value = in_short(&it);
-        let locked = it
+    let row = |setting: SettingView| {
+        let value = short_value(&setting);
+        let locked = setting
             .locked
             .iter()
             .map(|lock| lock.machine.as_str())
             .collect::<Vec<_>>()
             .join(", ");
         [
-            it.group,
-            it.key,
+            setting.group,
+            setting.key,
             value,
-            if it.is_set { "cluster" } else { "default" }.to_owned(),
+            if setting.is_set { "cluster" } else { "default" }.to_owned(),
             locked,
         ]
     };
@@ -295,12 +312,12 @@ fn print_all(all: SettingsView) {
 }
 
 fn print_contacts(all: ContactList) {
-    let row = |it: Contact| {
+    let row = |contact: Contact| {
         [
-            it.address.clone(),
-            it.route(),
-            it.machines_in_words(),
-            it.purpose,
+            contact.address.clone(),
+            contact.route(),
+            contact.machines_in_words(),
+            contact.purpose,
         ]
     };
     print_table(
@@ -313,11 +330,11 @@ fn print_contacts(all: ContactList) {
 }
 
 fn print_trials(all: SettingsTestResult) {
-    let row = |it: Trial| {
+    let row = |trial: Trial| {
         [
-            it.machine,
-            if it.ok { "ok" } else { "failed" }.to_owned(),
-            it.text,
+            trial.machine,
+            if trial.ok { "ok" } else { "failed" }.to_owned(),
+            trial.text,
         ]
     };
     print_table(all.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")

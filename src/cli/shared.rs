@@ -1,4 +1,4 @@
-//! `ringfort shared`: every piece of shared state, and what it costs.
+//! `ringfort shared` lists all state that the machines share, and what a change of it costs.
 
 use hyper::Method;
 
@@ -18,12 +18,20 @@ pub async fn shared(client: &Client, as_json: bool) -> Done {
                 &["KIND", "PIECES", "ONE CHANGE TAKES"],
                 |it| (it.kind, it.pieces, it.cost),
             );
-            kinds
-                .iter()
-                .for_each(|it| output::note(format_args!("{}: {}", shown(it.kind), it.now)));
+
+            for kind in &kinds {
+                output::note(format_args!("{}: {}", shown(kind.kind), kind.now));
+            }
+
             let head = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
-            print_fields(pieces, &head, |it| {
-                (it.name, it.kind, it.entries, it.bytes, it.stops)
+            print_fields(pieces, &head, |piece| {
+                (
+                    piece.name,
+                    piece.kind,
+                    piece.entries,
+                    piece.bytes,
+                    piece.stops,
+                )
             });
         },
     )

@@ -26,8 +26,8 @@ mod balance;
 mod ids;
 mod pull;
 
-/// The most that one request may name.
-const IDS_PER_ORDER: usize = 10_000;
+/// The most ids that one request may contain.
+const IDS_PER_REQUEST: usize = 10_000;
 
 #[derive(Subcommand, Debug)]
 pub enum SinkCommand {
@@ -37,15 +37,15 @@ pub enum SinkCommand {
     /// Make a sink, which first sends what its buckets hold, or replace its definition
     Create(CreateArguments),
     /// Show one sink
-    Show(Named),
+    Show(SinkName),
     /// Change the given options of a sink, and keep the others
     Set(SetArguments),
     /// Deliver nothing; changes wait in the log
-    Pause(Named),
+    Pause(SinkName),
     /// End a pause
-    Resume(Named),
+    Resume(SinkName),
     /// Send all values of its buckets again
-    Copy(Named),
+    Copy(SinkName),
     /// Fetch the events of a pull sink into NDJSON files
     Pull(pull::PullArguments),
     /// Count each hour's changes, and find the ids that a receiver lacks
@@ -55,7 +55,7 @@ pub enum SinkCommand {
     /// List the oldest events that are not delivered yet
     Waiting {
         #[command(flatten)]
-        sink: Named,
+        sink: SinkName,
         /// List so many at most
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
@@ -63,13 +63,13 @@ pub enum SinkCommand {
     /// Set waiting events aside, so that they are not sent until you retry them
     Park {
         #[command(flatten)]
-        sink: Named,
+        sink: SinkName,
         /// The ids, as `sink waiting` lists them
         #[arg(required = true)]
         id: Vec<String>,
     },
     /// List the events that the receiver rejected, or that were set aside
-    Parked(Named),
+    Parked(SinkName),
     /// Send parked events again
     Retry(ParkedArguments),
     /// Give up parked events for good
@@ -78,7 +78,7 @@ pub enum SinkCommand {
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
-        sink: Named,
+        sink: SinkName,
         /// Also if changes wait or are parked; they are never delivered
         #[arg(long)]
         accept_loss: bool,
@@ -86,7 +86,7 @@ pub enum SinkCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct Named {
+pub struct SinkName {
     /// The name of the sink
     name: String,
 }
@@ -94,7 +94,7 @@ pub struct Named {
 #[derive(Args, Debug)]
 pub struct CreateArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// A bucket whose changes it delivers; repeat it for each
     #[arg(long, required = true)]
     bucket: Vec<String>,
@@ -109,7 +109,7 @@ pub struct CreateArguments {
 #[command(mut_args = hide_default)]
 pub struct SetArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// Replace the list of buckets whose changes it delivers; repeat it for each
     #[arg(long)]
     bucket: Vec<String>,
@@ -152,7 +152,7 @@ struct SinkOptions {
 #[command(group(ArgGroup::new("events").required(true).args(["from", "ids"])))]
 pub struct ResendArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// All events from this hour on, such as 2026-12-01 or 2026-12-01T14 (UTC)
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
@@ -171,7 +171,7 @@ pub struct ResendArguments {
 )]
 pub struct ParkedArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// The ids, as `sink parked` lists them
     id: Vec<String>,
     /// All parked events
@@ -179,7 +179,7 @@ pub struct ParkedArguments {
     all: bool,
 }
 
-impl Named {
+impl SinkName {
     fn path(&self, rest: &str) -> String {
         format!("/v1/sinks/{}{rest}", escape(self.name.as_bytes()))
     }
@@ -200,14 +200,16 @@ impl SinkOptions {
             keep: self.keep.clone().or(current.keep),
             behind: self.behind.clone().or(current.behind),
             secret: self.secret_file.as_ref().map(read).transpose()?,
-            authorization: authorization
-                .or_else(|| self.no_authorization.then(|| Secret::new(String::new()))),
+            authorization: match authorization {
+                None if self.no_authorization => Some(Secret::new(String::new())),
+                given => given,
+            },
         })
     }
 }
 
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
-    let answer = match command {
+    let response = match command {
         SinkCommand::Ls => {
             return output::answer(
                 &client.ask(Method::GET, "/v1/sinks").await?,
@@ -232,7 +234,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         SinkCommand::Park { sink, id } => {
             let ids = distinct(id);
             return report(
-                order_ids(client, &sink.path("/park"), &ids).await?,
+                post_ids(client, &sink.path("/park"), &ids).await?,
                 (ids.len(), "waiting"),
                 "parked",
                 as_json,
@@ -240,10 +242,10 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
         SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
         SinkCommand::Retry(arguments) => {
-            return settle(client, arguments, ("retry", "to send again"), as_json).await;
+            return change_parked(client, arguments, ("retry", "to send again"), as_json).await;
         }
         SinkCommand::Drop(arguments) => {
-            return settle(client, arguments, ("drop", "dropped"), as_json).await;
+            return change_parked(client, arguments, ("drop", "dropped"), as_json).await;
         }
         SinkCommand::Rm { sink, accept_loss } => {
             client
@@ -259,7 +261,8 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
             return Ok(());
         }
     };
-    output::answer(&answer, as_json, print_sink)
+
+    output::answer(&response, as_json, print_sink)
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
@@ -316,10 +319,10 @@ fn events(count: u64) -> String {
     format!("{count} event{}", if count == 1 { "" } else { "s" })
 }
 
-/// Sends an order for these ids in as many requests as it takes.
-async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
+/// Posts these ids to `path` in as many requests as needed, and adds up the results.
+async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
     let mut total = Affected::default();
-    for ids in ids.chunks(IDS_PER_ORDER) {
+    for ids in ids.chunks(IDS_PER_REQUEST) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
         let part: Affected = read(
             &client
@@ -334,17 +337,24 @@ async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected
     Ok(total)
 }
 
-/// Prints what an order did, and fails if some of the named ids were not what it takes.
-fn report(affected: Affected, (named, takes): (usize, &str), done: &str, as_json: bool) -> Done {
+/// Prints how many events a request affected. Fails if some of the given ids are no longer in the
+/// log, or were not in `required_state`.
+fn report(
+    affected: Affected,
+    (id_count, required_state): (usize, &str),
+    done: &str,
+    as_json: bool,
+) -> Done {
     if as_json {
         output::json(&json!(affected));
     } else {
         output::line(format_args!("{} {done}", events(affected.events)));
     }
-    let others = (named as u64).saturating_sub(affected.events + affected.gone);
+
+    let others = (id_count as u64).saturating_sub(affected.events + affected.gone);
     let message = match (affected.gone, others) {
         (0, 0) => return Ok(()),
-        (0, _) => format!("{others} of the ids named no {takes} event of this sink"),
+        (0, _) => format!("{others} of the ids named no {required_state} event of this sink"),
         (gone, _) => format!(
             "the log no longer keeps {}; `ringfort sink copy` sends all present values",
             events(gone)
@@ -360,11 +370,11 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
         to,
         ids,
     } = arguments;
-    let (affected, named) = if let Some(file) = ids {
+    let (affected, id_count) = if let Some(file) = ids {
         let file = ids::IdFile::read(file)?;
         let ids: Vec<&str> = file.ids()?.into_iter().collect();
         (
-            order_ids(client, &sink.path("/resend"), &ids).await?,
+            post_ids(client, &sink.path("/resend"), &ids).await?,
             ids.len(),
         )
     } else {
@@ -382,7 +392,8 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
             0,
         )
     };
-    report(affected, (named, "delivered"), "to send again", as_json)
+
+    report(affected, (id_count, "delivered"), "to send again", as_json)
 }
 
 fn distinct(ids: &[String]) -> Vec<&str> {
@@ -393,14 +404,15 @@ fn distinct(ids: &[String]) -> Vec<&str> {
         .collect()
 }
 
-async fn settle(
+async fn change_parked(
     client: &Client,
     arguments: &ParkedArguments,
-    (order, done): (&str, &str),
+    (action, done): (&str, &str),
     as_json: bool,
 ) -> Done {
-    let path = arguments.sink.path(&format!("/parked/{order}"));
+    let path = arguments.sink.path(&format!("/parked/{action}"));
     let ids = distinct(&arguments.id);
+
     let affected = if arguments.all {
         read(
             &client
@@ -415,13 +427,15 @@ async fn settle(
                 .await?,
         )?
     } else {
-        order_ids(client, &path, &ids).await?
+        post_ids(client, &path, &ids).await?
     };
+
     report(affected, (ids.len(), "parked"), done, as_json)
 }
 
-/// The first `limit` events of a list, which is `parked` or `waiting`.
-async fn listed<Page: DeserializeOwned>(
+/// Returns the first `limit` parked or waiting events. `parts` splits a page into its events and
+/// its cursor.
+async fn list_events<Page: DeserializeOwned>(
     client: &Client,
     path: &str,
     limit: usize,
@@ -435,17 +449,18 @@ async fn listed<Page: DeserializeOwned>(
         let Some(next) = next else { break };
         after = format!("?after={}", escape(next.as_bytes()));
     }
+
     all.truncate(limit);
     Ok(all)
 }
 
-fn portable(events: &[ParkedView]) -> Result<Value, Failure> {
+fn events_to_json(events: &[ParkedView]) -> Result<Value, Failure> {
     serde_json::to_value(events)
         .map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
 }
 
-async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
-    let all = listed(
+async fn waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) -> Done {
+    let all = list_events(
         client,
         &sink.path("/waiting"),
         limit,
@@ -453,7 +468,7 @@ async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> 
     )
     .await?;
     output::answer(
-        &json!({ "waiting": portable(&all)? }),
+        &json!({ "waiting": events_to_json(&all)? }),
         as_json,
         |WaitingEventsPage { waiting, .. }| {
             print_table(
@@ -466,8 +481,8 @@ async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> 
     )
 }
 
-async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
-    let all = listed(
+async fn parked(client: &Client, sink: &SinkName, as_json: bool) -> Done {
+    let all = list_events(
         client,
         &sink.path("/parked"),
         usize::MAX,
@@ -475,7 +490,7 @@ async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
     )
     .await?;
     output::answer(
-        &json!({ "parked": portable(&all)? }),
+        &json!({ "parked": events_to_json(&all)? }),
         as_json,
         |ParkedEventsPage { parked, .. }| {
             let head = ["ID", "BUCKET", "KEY", "WHY"];
@@ -490,19 +505,19 @@ async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
 }
 
 fn print_sinks(Sinks { sinks }: Sinks) {
-    let row = |it: SinkView| {
-        let buckets = it.definition.buckets.join(",");
-        let waiting = it.waiting.to_string();
-        let parked = it.parked.to_string();
+    let row = |sink: SinkView| {
+        let buckets = sink.definition.buckets.join(",");
+        let waiting = sink.waiting.to_string();
+        let parked = sink.parked.to_string();
         [
-            it.name,
+            sink.name,
             buckets,
-            it.definition.to,
-            it.state,
+            sink.definition.to,
+            sink.state,
             waiting,
             parked,
-            text(it.oldest),
-            text(it.last_error),
+            text(sink.oldest),
+            text(sink.last_error),
         ]
     };
     let head = [
@@ -518,13 +533,14 @@ fn print_sinks(Sinks { sinks }: Sinks) {
 
 fn print_sink(sink: SinkView) {
     let secret = sink.secret.as_deref();
-    let left = |hours: u64| {
+    let format_hours = |hours: u64| {
         if hours < 48 {
             format!("{hours} hours")
         } else {
             format!("{} days", hours / 24)
         }
     };
+
     print_pairs(&[
         ("name", sink.name),
         ("buckets", sink.definition.buckets.join(", ")),
@@ -561,9 +577,10 @@ fn print_sink(sink: SinkView) {
                 units::size(sink.log_bytes_max)
             ),
         ),
-        ("full in", text(sink.hours_left.map(left))),
+        ("full in", text(sink.hours_left.map(format_hours))),
         ("not counted", sink.silent.join(", ")),
     ]);
+
     if secret.is_some() {
         output::note("give the secret to the receiver now: it is not shown again");
     }

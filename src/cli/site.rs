@@ -74,7 +74,7 @@ pub struct LinkArguments {
 }
 
 pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
-    let answer = match command {
+    let response = match command {
         SiteCommand::Invite(InviteArguments {
             bucket,
             direction,
@@ -82,14 +82,16 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
             ttl,
             behind,
         }) => {
-            let asked = InviteRequest {
+            let request = InviteRequest {
                 buckets: bucket.clone(),
                 direction: choice("--direction", direction)?,
                 addresses: address.clone(),
                 ttl: ttl.clone(),
                 behind: behind.clone(),
             };
-            client.tell(Method::POST, "/v1/site/invite", &asked).await?
+            client
+                .tell(Method::POST, "/v1/site/invite", &request)
+                .await?
         }
         SiteCommand::Link(LinkArguments {
             invite,
@@ -98,14 +100,14 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
             address,
             merge,
         }) => {
-            let asked = LinkRequest {
+            let request = LinkRequest {
                 invite: Secret::new(invite.clone()),
                 buckets: bucket.clone(),
                 direction: choice("--direction", direction)?,
                 addresses: address.clone(),
                 merge: *merge,
             };
-            client.tell(Method::POST, "/v1/site/link", &asked).await?
+            client.tell(Method::POST, "/v1/site/link", &request).await?
         }
         SiteCommand::Show => client.ask(Method::GET, "/v1/site").await?,
         SiteCommand::Compare => client.ask(Method::POST, "/v1/site/compare").await?,
@@ -123,21 +125,23 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
             return Ok(());
         }
     };
+
     match command {
-        _ if as_json => output::json(&answer),
+        _ if as_json => output::json(&response),
         SiteCommand::Invite(_) => {
-            let Invited { line, expires } = read(&answer)?;
+            let Invited { line, expires } = read(&response)?;
             output::note(format_args!(
                 "Run this on the other cluster. It works once, until {expires}. Keep it secret."
             ));
             output::line(line);
         }
-        SiteCommand::Compare => print_comparison(read(&answer)?),
+        SiteCommand::Compare => print_comparison(read(&response)?),
         SiteCommand::Link(_) | SiteCommand::Show | SiteCommand::Copy | SiteCommand::Rm { .. } => {
-            print_site(read(&answer)?)
+            print_site(read(&response)?)
         }
     }
-    if matches!(command, SiteCommand::Compare) && !read::<Comparison>(&answer)?.equal {
+
+    if matches!(command, SiteCommand::Compare) && !read::<Comparison>(&response)?.equal {
         return Err(Failure::new(
             Exit::CheckFailed,
             "the sites differ; `ringfort site show` says whether changes still wait",
@@ -153,24 +157,27 @@ fn print_comparison(comparison: Comparison) {
             .to_vec(),
     ];
     let mut keys = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
-    for it in comparison.buckets {
+
+    for bucket in comparison.buckets {
         keys.extend(
-            it.examples
+            bucket
+                .examples
                 .into_iter()
-                .map(|example| vec![it.bucket.clone(), example.key, example.how]),
+                .map(|example| vec![bucket.bucket.clone(), example.key, example.how]),
         );
-        let result = if it.differing == 0 {
+        let result = if bucket.differing == 0 {
             "equal".to_owned()
         } else {
-            format!("{} differing", it.differing)
+            format!("{} differing", bucket.differing)
         };
         rows.push(vec![
-            it.bucket,
-            it.keys_here.to_string(),
-            it.keys_there.to_string(),
+            bucket.bucket,
+            bucket.keys_here.to_string(),
+            bucket.keys_there.to_string(),
             result,
         ]);
     }
+
     output::table(&rows);
     if !comparison.equal {
         output::line("");
@@ -179,13 +186,14 @@ fn print_comparison(comparison: Comparison) {
 }
 
 fn print_site(site: SiteView) {
-    let backlog = |it: Backlog| {
+    let backlog = |backlog: Backlog| {
         format!(
             "{} waiting{}",
-            it.waiting,
-            text(it.oldest.map(|at| format!(", the oldest since {at}")))
+            backlog.waiting,
+            text(backlog.oldest.map(|at| format!(", the oldest since {at}")))
         )
     };
+
     let mut lines = Vec::new();
     if let Some(link) = site.link {
         let calls = if link.addresses.is_empty() {
@@ -214,15 +222,22 @@ fn print_site(site: SiteView) {
             ),
         ]);
     }
-    lines.extend(site.invite.map(|it| {
+
+    lines.extend(site.invite.map(|invite| {
         (
             "invite",
-            format!("for {}, open until {}", it.buckets.join(" "), it.expires),
+            format!(
+                "for {}, open until {}",
+                invite.buckets.join(" "),
+                invite.expires
+            ),
         )
     }));
+
     if let Some(warning) = site.warning {
         output::note(format_args!("warning: {warning}"));
     }
+
     lines.retain(|(_, value)| !value.is_empty());
     if lines.is_empty() {
         output::note("this cluster has no second site; `ringfort site invite` begins a link");

@@ -26,30 +26,30 @@ pub enum SourceCommand {
     /// Make a source and run it, or replace its definition
     Create(Box<CreateArguments>),
     /// Show one source with its last runs
-    Show(Named),
+    Show(SourceName),
     /// Change the given options of a source, and keep the others
     Set(Box<SetArguments>),
     /// Import now, even if the file is unchanged
-    Run(Named),
+    Run(SourceName),
     /// Start no further runs
-    Pause(Named),
+    Pause(SourceName),
     /// End a pause
-    Resume(Named),
+    Resume(SourceName),
     /// Let a mirror follow the file that it holds back
     Approve {
         #[command(flatten)]
-        source: Named,
+        source: SourceName,
         /// Only if the file has this SHA-256 [default: the file that is held now]
         #[arg(long, value_name = "HASH")]
         sha256: Option<String>,
     },
     /// Remove a source; its bucket stays
     #[command(visible_alias = "remove")]
-    Rm(Named),
+    Rm(SourceName),
 }
 
 #[derive(Args, Debug)]
-pub struct Named {
+pub struct SourceName {
     /// The name of the source
     name: String,
 }
@@ -59,7 +59,7 @@ pub struct Named {
 #[command(mut_arg("max_removed", |option| option.requires("mirror")))]
 pub struct CreateArguments {
     #[command(flatten)]
-    source: Named,
+    source: SourceName,
     /// A URL, or a file in the server's import_dir
     #[arg(long, value_name = "URL|FILE")]
     from: String,
@@ -74,7 +74,7 @@ pub struct CreateArguments {
 #[command(mut_args = hide_default)]
 pub struct SetArguments {
     #[command(flatten)]
-    source: Named,
+    source: SourceName,
     /// A URL, or a file in the server's import_dir; a change of server removes the stored secret
     #[arg(long, value_name = "URL|FILE")]
     from: Option<String>,
@@ -133,7 +133,7 @@ struct SourceOptions {
     skip_footer: Option<u32>,
 }
 
-impl Named {
+impl SourceName {
     fn path(&self, rest: &str) -> String {
         format!("/v1/sources/{}{rest}", escape(self.name.as_bytes()))
     }
@@ -141,10 +141,9 @@ impl Named {
 
 impl SourceOptions {
     fn apply_to(&self, current: Document) -> Result<Document, Failure> {
-        self.secret_file
-            .as_deref()
-            .into_iter()
-            .for_each(secret::warn_if_open);
+        if let Some(file) = &self.secret_file {
+            secret::warn_if_open(file);
+        }
         let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
         let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
             every: current.every,
@@ -185,7 +184,7 @@ impl SourceOptions {
 }
 
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
-    let answer = match command {
+    let response = match command {
         SourceCommand::Ls => {
             return output::answer(
                 &client.ask(Method::GET, "/v1/sources").await?,
@@ -201,7 +200,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         SourceCommand::Resume(source) => client.ask(Method::POST, &source.path("/resume")).await?,
         SourceCommand::Approve { source, sha256 } => {
             let view: SourceView = client.get(&source.path("")).await?;
-            let none = || {
+            let nothing_held = || {
                 Failure::new(
                     Exit::BadData,
                     format!(
@@ -210,7 +209,11 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
                     ),
                 )
             };
-            let sha256 = sha256.as_ref().or(view.held.as_ref()).ok_or_else(none)?;
+            let sha256 = sha256
+                .as_ref()
+                .or(view.held.as_ref())
+                .ok_or_else(nothing_held)?;
+
             client
                 .tell(
                     Method::POST,
@@ -230,7 +233,8 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
             return Ok(());
         }
     };
-    output::answer(&answer, as_json, print_source)
+
+    output::answer(&response, as_json, print_source)
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
@@ -287,24 +291,25 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 }
 
 fn print_sources(Sources { sources }: Sources) {
-    let row = |it: SourceView| {
-        let last = it.runs.first();
-        let mode = it.definition.mode.unwrap_or_default().name().to_owned();
+    let row = |source: SourceView| {
+        let last = source.runs.first();
+        let mode = source.definition.mode.unwrap_or_default().name().to_owned();
         let result = last.map(|run| {
             run.failure
                 .clone()
                 .unwrap_or_else(|| run.counts.to_string())
         });
         [
-            it.name,
-            it.definition.bucket,
+            source.name,
+            source.definition.bucket,
             mode,
-            it.schedule,
-            it.state,
+            source.schedule,
+            source.state,
             text(last.map(|run| &run.tick)),
-            text(it.failure.or(result)),
+            text(source.failure.or(result)),
         ]
     };
+
     let head = [
         "NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT",
     ];
@@ -317,33 +322,41 @@ fn print_sources(Sources { sources }: Sources) {
 }
 
 fn print_source(source: SourceView) {
-    let it = source.definition;
-    let on = text(source.running_on.map(|node| format!(" on {node}")));
-    let then = if source.paused && source.state != "paused" {
+    let definition = source.definition;
+    let node_suffix = text(source.running_on.map(|node| format!(" on {node}")));
+    let pause_suffix = if source.paused && source.state != "paused" {
         ", then paused"
     } else {
         ""
     };
+
     print_pairs(&[
         ("name", source.name.clone()),
-        ("from", it.from),
-        ("bucket", it.bucket),
-        ("key", text(it.key)),
-        ("mode", text(it.mode.map(shown))),
+        ("from", definition.from),
+        ("bucket", definition.bucket),
+        ("key", text(definition.key)),
+        ("mode", text(definition.mode.map(shown))),
         (
             "max_removed",
-            text(it.max_removed.filter(|_| it.mode == Some(Mode::Mirror))),
+            if definition.mode == Some(Mode::Mirror) {
+                text(definition.max_removed)
+            } else {
+                String::new()
+            },
         ),
-        ("format", text(it.format.map(shown))),
-        ("encoding", text(it.encoding)),
-        ("separator", text(it.separator)),
-        ("sheet", text(it.sheet)),
-        ("skip_lines", text(it.skip_lines)),
-        ("no_header", text(it.no_header)),
-        ("skip_footer", text(it.skip_footer)),
+        ("format", text(definition.format.map(shown))),
+        ("encoding", text(definition.encoding)),
+        ("separator", text(definition.separator)),
+        ("sheet", text(definition.sheet)),
+        ("skip_lines", text(definition.skip_lines)),
+        ("no_header", text(definition.no_header)),
+        ("skip_footer", text(definition.skip_footer)),
         ("secret", text(source.has_secret.then_some("stored"))),
         ("schedule", source.schedule),
-        ("state", format!("{}{on}{then}", source.state)),
+        (
+            "state",
+            format!("{}{node_suffix}{pause_suffix}", source.state),
+        ),
         ("next", text(source.next)),
         ("failure", text(source.failure)),
         (
@@ -356,23 +369,34 @@ fn print_source(source: SourceView) {
             })),
         ),
     ]);
+
     output::line("");
-    let row = |it: SourceRunView| {
+    let row = |run: SourceRunView| {
         let Counts {
             added,
             changed,
             removed,
             unchanged,
             rejected,
-        } = it.counts;
+        } = run.counts;
         let [added, changed, removed, unchanged, rejected] =
             [added, changed, removed, unchanged, rejected].map(|count| count.to_string());
-        let took = it.took();
-        let remarks = it.remarks();
+        let took = run.took();
+        let remarks = run.remarks();
         [
-            it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks,
+            run.tick,
+            run.outcome,
+            run.by,
+            added,
+            changed,
+            removed,
+            unchanged,
+            rejected,
+            took,
+            remarks,
         ]
     };
+
     let head = [
         "TICK",
         "OUTCOME",

@@ -34,7 +34,7 @@ const CAUSES_SHOWN: usize = 3;
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let mut status = client.ask(Method::GET, "/v1/status").await?;
     if as_json {
-        // Null if the node cannot give one, as before release 0.5.0.
+        // The verdict is null if the node cannot give one, as before release 0.5.0.
         let verdict = client
             .ask(Method::GET, "/v1/verdict")
             .await
@@ -45,8 +45,10 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         output::json(&status);
         return Ok(());
     }
+
     let status: Status = read(&status)?;
     let Members { members } = client.get("/v1/members").await?;
+
     // If the others cannot be asked, this machine's alarms are all that is known.
     let all = client
         .ask(Method::GET, "/v1/alarms")
@@ -57,7 +59,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let mut alarms: Vec<_> = all
         .iter()
         .flat_map(|all| &all.alarms)
-        .map(|told| &told.alarm)
+        .map(|reported| &reported.alarm)
         .collect();
     if alarms.is_empty() {
         alarms.extend(&status.alarms);
@@ -83,21 +85,24 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
             failure.message
         )),
     }
+
     let is_shown = |alarm: &AlarmDocument| {
         verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name()
     };
     for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
     }
+
     for (node, why) in all.iter().flat_map(|all| &all.unanswered) {
         if alarms.iter().all(|alarm| alarm.node != Some(*node)) {
             output::line(format_args!("{} does not answer: {why}.", name(*node)));
         }
     }
+
     output::line("");
     output::table(&table(&members, NodeId(status.node)));
     output::line("");
-    show_rest(&status);
+    show_summary(&status);
     Ok(())
 }
 
@@ -130,7 +135,7 @@ fn show_verdict(verdict: &Verdict) {
     }
 }
 
-/// What follows from another one is in its sentence.
+/// Prints an alarm's summary and advice. With `verbose`, it also prints the cause.
 fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     let summary =
         Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
@@ -139,6 +144,7 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
         "{severity}: {summary}, for {}.",
         ago(&alarm.since)
     ));
+
     // The summary cannot say what an app's alarm is about.
     if verbose || alarm.code.starts_with("app_") {
         output::line(format_args!("  {}", alarm.cause));
@@ -146,9 +152,9 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// `asked` is the machine that answers. It knows its own uptime, but of the others only when it
-/// noticed their state.
-fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
+/// Builds the table of machines. `responder` is the machine that sent the list. It knows its own
+/// uptime, but of the others only when it noticed their state.
+fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let head = [
         "MACHINE",
         "STATE",
@@ -160,34 +166,40 @@ fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
     .map(str::to_owned)
     .to_vec();
     let row = |machine: &MemberView| {
-        let is_there = matches!(machine.state.as_str(), "up" | "suspect");
-        let figures = machine.figures.as_ref().filter(|_| is_there);
-        let serving = if is_there && machine.serving != "yes" {
+        let is_reachable = matches!(machine.state.as_str(), "up" | "suspect");
+        let figures = if is_reachable {
+            machine.figures.as_ref()
+        } else {
+            None
+        };
+        let serving = if is_reachable && machine.serving != "yes" {
             format!(", {}", machine.serving)
         } else {
             String::new()
         };
         let age = ago(&machine.since);
-        let lasts = if machine.id == asked {
+        let duration = if machine.id == responder {
             format!("for {age}")
         } else {
             format!("(noticed {age} ago)")
         };
+
         vec![
             machine.name.clone(),
-            format!("{} {lasts}{serving}", state_for_display(&machine.state)),
+            format!("{} {duration}{serving}", state_for_display(&machine.state)),
             shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
             shown(figures.map(|it| format!("{} %", it.load))),
             shown(figures.map(|it| units::size(it.disk_free))),
             machine.release.clone(),
         ]
     };
+
     std::iter::once(head)
         .chain(machines.iter().map(row))
         .collect()
 }
 
-fn show_rest(status: &Status) {
+fn show_summary(status: &Status) {
     match status.survives.machines {
         1 => output::line("If any one machine fails, nothing is lost."),
         0 => output::line(format_args!(
@@ -198,6 +210,7 @@ fn show_rest(status: &Status) {
             "If any {more} machines fail, nothing is lost."
         )),
     }
+
     let buckets = match status.buckets {
         0 => "There is no bucket yet.".to_owned(),
         1 => "There is 1 bucket.".to_owned(),
@@ -222,8 +235,8 @@ fn ago(since: &str) -> String {
     )
 }
 
-/// The release of the service on this machine. After an update it is not that of the installed
-/// program.
+/// Returns the release that the service on this machine runs. After an update it can differ from
+/// that of the installed program.
 async fn running_release() -> Option<String> {
     let client = Client::new(
         Target::Socket(RunArguments::default().load().ok()?.control_socket()),

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// A field as a table shows it: the API's word for an enum, `yes` or `no`, a list with commas, `-`
-/// for none.
+/// Formats a field for a table: the API's name for an enum variant, `yes` or `no`, a list with
+/// commas, or `-` for none.
 pub(crate) fn shown(field: impl Serialize) -> String {
     of_json(&json!(field))
 }
@@ -56,7 +56,8 @@ pub(crate) fn print_pairs(pairs: &[(&str, String)]) {
     );
 }
 
-/// Text from users must not break the table or steer the terminal.
+/// Formats a table cell. Control characters become spaces, so that text from users cannot break the
+/// table or control the terminal.
 pub(crate) fn cell(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()
@@ -65,6 +66,7 @@ pub(crate) fn cell(text: &str) -> String {
     }
 }
 
+/// Formats an optional value, with an empty text for `None`.
 pub(crate) fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }

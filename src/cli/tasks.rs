@@ -22,13 +22,13 @@ pub enum TaskCommand {
     /// Make a task, or replace its definition
     Create(Box<CreateArguments>),
     /// Show one task
-    Show(Named),
+    Show(TaskName),
     /// Change the given options of a task, and keep the others
     Set(Box<SetArguments>),
     /// Show the ledger of a task, the latest run first
     Runs {
         #[command(flatten)]
-        task: Named,
+        task: TaskName,
         /// How many rows
         #[arg(long, default_value = "20", value_name = "COUNT")]
         limit: String,
@@ -37,18 +37,18 @@ pub enum TaskCommand {
         before: Option<String>,
     },
     /// Start a run now
-    Run(Named),
+    Run(TaskName),
     /// Start no further runs; stop the command of `ringfort alone`
-    Pause(Named),
+    Pause(TaskName),
     /// End a pause
-    Resume(Named),
+    Resume(TaskName),
     /// Remove a task and its ledger
     #[command(visible_alias = "remove")]
-    Rm(Named),
+    Rm(TaskName),
 }
 
 #[derive(Args, Debug)]
-pub struct Named {
+pub struct TaskName {
     /// The name of the task
     name: String,
 }
@@ -57,7 +57,7 @@ pub struct Named {
 #[command(group(ArgGroup::new("schedule").required(true).args(["cron", "every", "always"])))]
 pub struct CreateArguments {
     #[command(flatten)]
-    task: Named,
+    task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
     /// No schedule: one program at a time runs it for as long as it lives
@@ -72,7 +72,7 @@ pub struct CreateArguments {
 #[command(mut_args = hide_default)]
 pub struct SetArguments {
     #[command(flatten)]
-    task: Named,
+    task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
     /// Call no URL; workers take the runs
@@ -124,7 +124,7 @@ impl TaskOptions {
     }
 }
 
-impl Named {
+impl TaskName {
     fn path(&self, rest: &str) -> String {
         format!("/v1/tasks/{}{rest}", escape(self.name.as_bytes()))
     }
@@ -162,6 +162,7 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
             return Ok(());
         }
     };
+
     output::answer(&task, as_json, print_task)
 }
 
@@ -203,18 +204,19 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
         &client.ask(Method::GET, "/v1/programs").await?,
         as_json,
         |Programs { programs }| {
-            let row = |it: ProgramView| {
-                let beat = format!("{} s ago", it.silent_ms / 1000);
+            let row = |program: ProgramView| {
+                let last_heartbeat = format!("{} s ago", program.silent_ms / 1000);
                 [
-                    it.name,
-                    it.node,
-                    it.state,
-                    beat,
-                    it.patience,
-                    it.tasks.join(", "),
-                    text(it.url),
+                    program.name,
+                    program.node,
+                    program.state,
+                    last_heartbeat,
+                    program.patience,
+                    program.tasks.join(", "),
+                    text(program.url),
                 ]
             };
+
             let head = [
                 "NAME",
                 "MACHINE",
@@ -235,23 +237,24 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
 }
 
 fn print_tasks(Tasks { tasks }: Tasks) {
-    let row = |it: TaskView| {
-        let by = text(it.by());
-        let last = it.last.as_ref();
+    let row = |task: TaskView| {
+        let by = text(task.by());
+        let last = task.last.as_ref();
         let tick = last.map(|run| &run.tick);
         let result = last.map(RunView::result);
         let took = last.and_then(RunView::took);
         [
-            it.name,
-            it.schedule,
-            it.state,
+            task.name,
+            task.schedule,
+            task.state,
             by,
-            text(it.next),
+            text(task.next),
             text(tick),
             text(result),
             text(took),
         ]
     };
+
     let head = [
         "NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK",
     ];
@@ -283,6 +286,7 @@ fn print_task(task: TaskView) {
             .collect::<Vec<_>>()
             .join(", ")
     };
+
     let state = if task.paused && task.state != "paused" {
         format!("{}, then paused", task.state)
     } else {
@@ -298,6 +302,7 @@ fn print_task(task: TaskView) {
         ("run", text(task.run.map(run))),
         ("last", text(task.last.map(run))),
     ]);
+
     let Document {
         call,
         late,
@@ -322,17 +327,18 @@ fn print_runs(
         incomplete,
     }: RunsView,
 ) {
-    let row = |it: RunView| {
+    let row = |run: RunView| {
         [
-            it.tick.clone(),
-            it.result(),
-            text(it.by.as_ref()),
-            text(it.fence),
-            text(it.try_number),
-            text(it.took()),
-            it.remarks(),
+            run.tick.clone(),
+            run.result(),
+            text(run.by.as_ref()),
+            text(run.fence),
+            text(run.try_number),
+            text(run.took()),
+            run.remarks(),
         ]
     };
+
     let last = runs
         .iter()
         .find_map(|it| Some((it.fence?, it.output.clone()?)));
@@ -342,12 +348,14 @@ fn print_runs(
         row,
         "no run has ended yet",
     );
+
     if let Some((fence, last)) = last {
         output::note(format_args!(
             "the last output with fence {fence}; --json has that of every run:"
         ));
-        last.lines()
-            .for_each(|line| output::note(format_args!("  {}", crate::table::cell(line))));
+        for line in last.lines() {
+            output::note(format_args!("  {}", crate::table::cell(line)));
+        }
     }
     if let Some(next) = next {
         output::note(format_args!("older runs: add --before {next}"));

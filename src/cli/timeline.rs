@@ -1,4 +1,4 @@
-//! `ringfort timeline`: what changed, each with what it follows from, as all nodes saw it.
+//! `ringfort timeline` shows the changes that all nodes recorded, each with its cause.
 
 use clap::Args;
 use hyper::Method;
@@ -36,6 +36,7 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
         Some(node) => Some(number_of(client, node).await?),
         None => None,
     };
+
     let given = [
         ("since", arguments.since.clone()),
         ("until", arguments.until.clone()),
@@ -47,11 +48,12 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
         .into_iter()
         .filter_map(|(name, value)| Some(format!("{name}={}", escape(value?.as_bytes()))));
     let query = given.collect::<Vec<_>>().join("&");
-    let told = client
+
+    let response = client
         .ask(Method::GET, &format!("/v1/timeline?{query}"))
         .await?;
     output::answer(
-        &told,
+        &response,
         as_json,
         |TimelineView {
              entries,
@@ -62,18 +64,20 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
                 output::note("older entries that fit are not shown");
             }
             entries.iter().for_each(line);
-            unanswered.iter().for_each(|(node, why)| {
-                output::note(format_args!("machine {node} does not answer: {why}"))
-            });
+            for (node, why) in &unanswered {
+                output::note(format_args!("machine {node} does not answer: {why}"));
+            }
         },
     )
 }
 
-/// A machine that has left is known only by its number.
+/// Resolves a machine's name to its number. A number is not checked, because a machine that has
+/// left is known only by its number.
 async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
     if node.parse::<u64>().is_ok() {
         return Ok(node.to_owned());
     }
+
     let unknown = || {
         Failure::new(
             Exit::Usage,
@@ -88,15 +92,16 @@ async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
 }
 
 fn line(entry: &EntryView) {
-    let raised = match entry.kind.as_str() {
+    let marker = match entry.kind.as_str() {
         "alarm_raised" => "! ",
         "alarm_cleared" => "ok ",
         _ => "",
     };
-    let told = format!("[{}]", shown(&entry.told_by));
-    let kind = format!("{raised}{}", entry.code.as_ref().unwrap_or(&entry.kind));
+    let reporters = format!("[{}]", shown(&entry.told_by));
+    let kind = format!("{marker}{}", entry.code.as_ref().unwrap_or(&entry.kind));
+
     output::line(format_args!(
-        "{}  {told:<8} {kind:<18}  {}",
+        "{}  {reporters:<8} {kind:<18}  {}",
         entry.at, entry.text
     ));
     if let Some(cause) = &entry.cause_text {

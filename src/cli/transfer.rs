@@ -36,16 +36,16 @@ use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 
 pub mod source;
 
-/// Bytes of one piece of an upload.
-const PIECE_BYTES: usize = 64 * 1024;
-/// Pieces read ahead of the network.
-const PIECES_AHEAD: usize = 4;
-/// Rows that are not stored and are shown; the others are in the file.
+/// The size of one chunk of an upload.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// How many chunks are read ahead of the network.
+const CHUNKS_AHEAD: usize = 4;
+/// How many unstored rows are printed. The file of rejected rows has all of them.
 const ERRORS_SHOWN: usize = 10;
 const NDJSON: &str = "application/x-ndjson";
-/// Extensions that promise a format which an export does not write.
-const NOT_WRITTEN: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
-/// Between two plain progress lines where nobody sees a bar.
+/// Extensions of formats that an export cannot write.
+const UNSUPPORTED_EXTENSIONS: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
+/// How often a progress line is printed when no bar is shown.
 const PLAIN_EVERY: Duration = Duration::from_secs(5);
 
 /// How rows are written.
@@ -154,11 +154,11 @@ impl From<Format> for FileFormat {
     }
 }
 
-fn by_name(path: &Path) -> Option<FileFormat> {
+fn format_by_extension(path: &Path) -> Option<FileFormat> {
     Format::from_extension(path).map(FileFormat::from)
 }
 
-/// A path with a query.
+/// Appends the parameters that have a value to `path` as an escaped query.
 pub fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
     let given = parameters
         .iter()
@@ -169,12 +169,14 @@ pub fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
 /// Runs `ringfort import`.
 ///
 /// # Errors
-/// Of the file, the node or the way to it; 65 where rows were rejected.
+/// Fails if the file cannot be read or the request fails. The exit status is 65 if rows were
+/// rejected.
 pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool) -> Done {
     let report = upload(client, arguments, ImportFile::open(arguments)?).await?;
     if as_json {
         output::json(&report);
     }
+
     let report: ImportReport = output::read(&report)?;
     let ImportReport {
         rows,
@@ -186,14 +188,15 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
         errors,
         ..
     } = report;
+
     if report.bucket_made {
         output::note(format_args!("bucket {} is new", arguments.bucket));
     }
     report.notes.iter().for_each(output::note);
-    report
-        .columns
-        .iter()
-        .for_each(|columns| output::note(format_args!("the columns have changed: {columns}")));
+    if let Some(columns) = &report.columns {
+        output::note(format_args!("the columns have changed: {columns}"));
+    }
+
     for RowError {
         line,
         column,
@@ -206,17 +209,19 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     if more > 0 {
         output::note(format_args!("and {more} more"));
     }
+
     let mut summary =
         format!("{rows} rows: {stored} stored, {unchanged} there already, {rejected} rejected");
-    for (count, words) in [
+    for (count, description) in [
         (replaced, "replaced by a later row with the same key"),
         (expired, "whose time was over"),
     ] {
         if count > 0 {
-            summary.push_str(&format!(", {count} {words}"));
+            summary.push_str(&format!(", {count} {description}"));
         }
     }
     output::note(summary);
+
     if rejected > 0 {
         return Err(Failure::new(
             Exit::BadData,
@@ -259,9 +264,10 @@ pub async fn upload(
             ("existing", arguments.resume.then_some("keep")),
         ],
     );
-    let beside = (!user_file::is_stream(&arguments.file))
+
+    let default_rejected = (!user_file::is_stream(&arguments.file))
         .then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
-    let rejected = arguments.rejected.clone().or(beside);
+    let rejected = arguments.rejected.clone().or(default_rejected);
     send(
         client,
         Sending {
@@ -276,14 +282,14 @@ pub async fn upload(
     .await
 }
 
-/// A file on its way to a node.
+/// Describes the upload of a file to a node.
 pub struct Sending<'f> {
-    /// Where it goes.
+    /// The path of the request, with its query.
     pub path: String,
     pub source: Source,
-    /// What is sent, beside the bar.
+    /// The name of what is sent, which is shown beside the progress bar.
     pub what: &'f str,
-    /// No bar: others write to the terminal meanwhile.
+    /// Whether to hide the progress bar, because other output shares the terminal.
     pub plain: bool,
     /// Where rows that are not stored are written.
     pub rejected: Option<PathBuf>,
@@ -322,7 +328,8 @@ async fn send_and_follow(
     let len_text = len.map(|len| len.to_string());
     let mut headers = vec![("accept", NDJSON)];
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
-    let answer = client
+
+    let response = client
         .send(
             Method::POST,
             &path,
@@ -330,36 +337,40 @@ async fn send_and_follow(
             upload_body(reader, progress.clone()),
         )
         .await?;
-    let tells = answer.head.status.is_success() && answer.header("content-type") == Some(NDJSON);
+
+    let is_progress_stream =
+        response.head.status.is_success() && response.header("content-type") == Some(NDJSON);
     // A refusal comes as one problem document.
-    let report = if tells {
-        progress.counts_rows(&format!("storing {what}"));
-        let mut rejected = Rejected {
+    let report = if is_progress_stream {
+        progress.switch_to_rows(&format!("storing {what}"));
+        let mut rejected = RejectedRows {
             file: rejected,
             rows: None,
         };
-        let report = follow(answer, &mut progress, &mut rejected).await;
+        let report = follow(response, &mut progress, &mut rejected).await;
         rejected.end();
         report
     } else {
-        answer.json().await
+        response.json().await
     };
+
     progress.bar.finish_and_clear();
     report
 }
 
-/// Hears of an import until it ends.
+/// Reads the progress lines of an import until its report arrives.
 async fn follow(
-    mut answer: Answer,
+    mut response: Answer,
     progress: &mut Progress,
-    rejected: &mut Rejected,
+    rejected: &mut RejectedRows,
 ) -> Result<Value, Failure> {
     let mut ready = Vec::new();
-    while let Some(piece) = answer.piece().await? {
+    while let Some(piece) = response.piece().await? {
         ready.extend_from_slice(&piece);
         while let Some(end) = ready.iter().position(|byte| *byte == b'\n') {
             let rest = ready.split_off(end + 1);
             let line = std::mem::replace(&mut ready, rest);
+
             let unreadable = |error| {
                 Failure::new(
                     Exit::BadData,
@@ -369,7 +380,7 @@ async fn follow(
             match serde_json::from_slice(&line).map_err(unreadable)? {
                 Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
                 Line::Progress(ImportProgress::Progress { done, rows }) => {
-                    progress.stands_at(done, rows)
+                    progress.set_rows_done(done, rows)
                 }
                 Line::Progress(ImportProgress::Rejected { error, row }) => {
                     rejected.note(&error, &row)
@@ -379,27 +390,28 @@ async fn follow(
             }
         }
     }
+
     Err(Failure::new(
         Exit::TryAgain,
         "the answer ends too early; the rows before are stored; repeat the command to go on",
     ))
 }
 
-/// The file of rows that are not stored. It is made for the first one.
-struct Rejected {
+/// The CSV file of rows that were not stored. It is created when the first such row arrives.
+struct RejectedRows {
     file: Option<PathBuf>,
     rows: Option<csv::Writer<Output>>,
 }
 
-impl Rejected {
+impl RejectedRows {
     fn note(&mut self, error: &RowError, row: &str) {
         let Some(file) = &self.file else { return };
-        // People open this file in a spreadsheet, which would calculate it.
-        let text = |it: &str| {
-            if it.starts_with(['=', '+', '-', '@', '\t']) {
-                as_formula(it)
+        // People open this file in a spreadsheet, which would evaluate such a cell as a formula.
+        let text = |cell: &str| {
+            if cell.starts_with(['=', '+', '-', '@', '\t']) {
+                as_formula(cell)
             } else {
-                it.to_owned()
+                cell.to_owned()
             }
         };
         let record = [
@@ -408,6 +420,7 @@ impl Rejected {
             text(&error.reason),
             text(row),
         ];
+
         let written = match &mut self.rows {
             Some(rows) => rows.write_record(record),
             None => Output::create(file, Privacy::Public)
@@ -420,6 +433,7 @@ impl Rejected {
                     Ok(())
                 }),
         };
+
         if let Err(error) = written {
             output::note(format_args!(
                 "rejected rows are not kept: {}: {error}",
@@ -449,19 +463,19 @@ impl Rejected {
     }
 }
 
-/// A file as a request body, read in a blocking thread a few pieces ahead.
+/// Turns a file into a request body. A blocking thread reads a few chunks ahead.
 pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progress) -> RequestBody {
-    let (to, pieces) = mpsc::channel::<Result<Bytes, io::Error>>(PIECES_AHEAD);
+    let (sender, chunks) = mpsc::channel::<Result<Bytes, io::Error>>(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
-        let mut piece = vec![0; PIECE_BYTES];
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let read = reader.read(&mut piece);
-            let last = !matches!(read, Ok(1..));
+            let read = reader.read(&mut chunk);
+            let is_last = !matches!(read, Ok(1..));
             let sent = match read {
                 Ok(0) => return,
                 Ok(len) => {
                     progress.sent(len);
-                    Ok(Bytes::copy_from_slice(piece.get(..len).unwrap_or_default()))
+                    Ok(Bytes::copy_from_slice(chunk.get(..len).unwrap_or_default()))
                 }
                 Err(error) => {
                     // The connection reports only that its body has failed.
@@ -469,25 +483,26 @@ pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progre
                     Err(error)
                 }
             };
-            if to.blocking_send(sent).is_err() || last {
+            if sender.blocking_send(sent).is_err() || is_last {
                 return;
             }
         }
     });
-    let pieces = stream::unfold(pieces, async |mut pieces| {
-        Some((pieces.recv().await?, pieces))
+
+    let chunks = stream::unfold(chunks, async |mut chunks| {
+        Some((chunks.recv().await?, chunks))
     });
-    StreamBody::new(pieces.map_ok(Frame::data)).boxed()
+    StreamBody::new(chunks.map_ok(Frame::data)).boxed()
 }
 
-/// A bar on a terminal, plain lines elsewhere.
+/// Shows progress as a bar on a terminal, and as plain lines elsewhere.
 #[derive(Clone)]
 pub(crate) struct Progress {
     pub(crate) bar: ProgressBar,
     plain: bool,
     what: String,
     last_line: std::time::Instant,
-    /// A clone shows a text in place of the counts.
+    /// Whether a clone of this value shows a text instead of the counts.
     has_text: Arc<AtomicBool>,
 }
 
@@ -508,6 +523,7 @@ impl Progress {
         if plain {
             bar.set_draw_target(ProgressDrawTarget::hidden());
         }
+
         Self {
             bar,
             plain: plain || !output::is_terminal(),
@@ -549,8 +565,8 @@ impl Progress {
         is_due
     }
 
-    /// From here on it is rows that are done.
-    fn counts_rows(&mut self, what: &str) {
+    /// Resets the bar to count stored rows instead of sent bytes.
+    fn switch_to_rows(&mut self, what: &str) {
         what.clone_into(&mut self.what);
         self.bar.reset();
         if let Ok(style) =
@@ -561,7 +577,7 @@ impl Progress {
         self.bar.set_message(what.to_owned());
     }
 
-    fn stands_at(&mut self, done: u64, rows: u64) {
+    fn set_rows_done(&mut self, done: u64, rows: u64) {
         self.bar.set_length(rows);
         self.bar.set_position(done);
         if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
@@ -574,8 +590,8 @@ impl Progress {
     }
 }
 
-/// The format and separator of an export, by the options or else by the file's name.
-fn export_form<'a>(
+/// Returns the format and separator of an export, from the options or else from the file's name.
+fn export_format<'a>(
     arguments: &'a ExportArguments,
     file: &Path,
 ) -> Result<(FileFormat, Option<&'a str>), Failure> {
@@ -584,10 +600,14 @@ fn export_form<'a>(
     let format = arguments
         .format
         .or(by_reader)
-        .or_else(|| by_name(file))
+        .or_else(|| format_by_extension(file))
         .unwrap_or(FileFormat::Ndjson);
+
     if arguments.format.is_none() {
-        if NOT_WRITTEN.split(' ').any(|other| other == extension) {
+        if UNSUPPORTED_EXTENSIONS
+            .split(' ')
+            .any(|other| other == extension)
+        {
             let advice = "name the file .csv (with --for spreadsheet for Excel or LibreOffice), .tsv or .ndjson";
             let what = format!(
                 "{}: Ringfort does not write .{extension}; {advice}",
@@ -601,6 +621,7 @@ fn export_form<'a>(
             );
         }
     }
+
     let is_tsv = extension == "tsv" && format == FileFormat::Csv;
     Ok((
         format,
@@ -610,7 +631,7 @@ fn export_form<'a>(
 
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
-    let (format, separator) = export_form(arguments, file)?;
+    let (format, separator) = export_format(arguments, file)?;
     let path = with_query(
         &format!("/v1/buckets/{}/export", escape(arguments.bucket.as_bytes())),
         &[
@@ -623,6 +644,7 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
             ("separator", separator),
         ],
     );
+
     let compressor = compressed::named_by(file);
     if let Some(other) = compressor.filter(|compressor| *compressor != "gzip") {
         let advice = format!(
@@ -633,6 +655,7 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
             format!("{}: {advice}", file.display()),
         ));
     }
+
     let what = &format!("exporting {}", arguments.bucket);
     receive(
         client,
@@ -647,15 +670,15 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     .await
 }
 
-/// A file on its way from a node.
+/// Describes the download of a file from a node.
 pub struct Receiving<'f> {
-    /// The route that it comes from.
+    /// The path of the request, with its query.
     pub path: &'f str,
     pub file: &'f Path,
     /// The text beside the bar.
     pub what: &'f str,
     pub privacy: Privacy,
-    /// Whether to compress it here.
+    /// Whether this command compresses the download with gzip.
     pub gzip: bool,
 }
 
@@ -675,17 +698,20 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         file.display().to_string()
     };
     let failed = |error: io::Error| Failure::io(&name, &error);
-    // Before the request, because opening a named pipe waits for its reader.
-    let mut to = Output::create(file, privacy).map_err(failed)?;
-    let mut answer = client.send(Method::GET, path, &[], full_body("")).await?;
-    if !answer.head.status.is_success() {
-        return answer.bytes().await.map(drop);
+
+    // Open the file before sending the request, because opening a named pipe waits for its reader.
+    let mut destination = Output::create(file, privacy).map_err(failed)?;
+    let mut response = client.send(Method::GET, path, &[], full_body("")).await?;
+    if !response.head.status.is_success() {
+        return response.bytes().await.map(drop);
     }
+
     // An encoder that wrote to the file would end it when dropped, and a broken download would look
     // complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
-    let attachment = answer
+
+    let attachment = response
         .header("content-disposition")
         .and_then(|value| value.split('"').nth(1));
     let job = attachment
@@ -694,16 +720,17 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     let job = job.zip(progress.clone());
 
     let mut write = |bytes: &[u8]| {
-        progress
-            .iter_mut()
-            .for_each(|progress| progress.sent(bytes.len()));
+        if let Some(progress) = &mut progress {
+            progress.sent(bytes.len());
+        }
         // `raw` escapes what a terminal would act on.
         if is_stdout {
             output::raw(bytes)
         } else {
-            to.write_all(bytes)
+            destination.write_all(bytes)
         }
     };
+
     let broken = |failure: Failure| Failure {
         message: format!(
             "{}; `ringfort status` or `ringfort logs` names the cause",
@@ -712,7 +739,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         ..failure
     };
     let copy = async {
-        while let Some(piece) = answer.piece().await.map_err(broken)? {
+        while let Some(piece) = response.piece().await.map_err(broken)? {
             let written = match &mut encoder {
                 Some(encoder) => encoder
                     .write_all(&piece)
@@ -725,10 +752,12 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     };
     Box::pin(showing(client, job, copy)).await?;
 
-    encoder
-        .map_or(Ok(()), |encoder| write(&encoder.finish()?))
-        .map_err(failed)?;
-    to.finish().map_err(failed)?;
+    if let Some(encoder) = encoder {
+        let trailer = encoder.finish().map_err(failed)?;
+        write(&trailer).map_err(failed)?;
+    }
+    destination.finish().map_err(failed)?;
+
     if let Some(Progress { bar, .. }) = progress {
         bar.finish_and_clear();
         output::note(format_args!("{} bytes written to {name}", bar.position()));

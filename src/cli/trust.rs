@@ -1,5 +1,5 @@
-//! Whom a client trusts over HTTPS: the authorities in a file, or, at the first contact, the one
-//! authority with a known fingerprint. There is no way to trust anyone.
+//! Decides which HTTPS servers a client trusts: those of the authorities in a file or, on first
+//! contact, of the one authority with a known fingerprint. Verification cannot be turned off.
 
 use std::io;
 use std::path::Path;
@@ -16,24 +16,23 @@ use crate::secret;
 use ringfort_base::exit::Exit;
 use ringfort_net::tls::verify;
 
-/// Bytes of the authorities that a client is given: the whole list of a Linux distribution is 220
-/// KiB.
+/// The size limit for a file of authorities. The whole list of a Linux distribution is 220 KiB.
 const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
 
-/// Bytes of a SHA-256.
+/// The length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 
 /// A way to check a node's certificate.
 #[derive(Debug, Clone)]
 pub struct Trust {
-    /// For TLS.
+    /// The TLS configuration that performs the check.
     pub config: Arc<ClientConfig>,
-    /// For sentences, such as `the authority in ca.pem`.
+    /// Names the trusted authority in error messages, such as `the authority in ca.pem`.
     pub whom: String,
 }
 
 impl Trust {
-    /// The authorities in a PEM file.
+    /// Trusts the authorities in a PEM file.
     pub fn file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
         let bad = |reason: String| {
@@ -42,6 +41,7 @@ impl Trust {
                 format!("{}: {reason}; nothing was sent", path.display()),
             )
         };
+
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
             let certificate =
@@ -53,16 +53,18 @@ impl Trust {
         if roots.is_empty() {
             return Err(bad("holds no certificate in PEM form".to_owned()));
         }
+
         let config = builder()?
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self {
-            config: ready(config),
+            config: with_http1(config),
             whom: format!("the authority in {}", path.display()),
         })
     }
 
-    /// The one authority with this fingerprint, which the machine must show as part of its chain.
+    /// Trusts only the authority with this fingerprint, which the machine must present in its
+    /// chain.
     pub fn fingerprint(text: &str) -> Result<Self, Failure> {
         let fingerprint = parse(text).ok_or_else(|| {
             let form =
@@ -72,26 +74,28 @@ impl Trust {
                 format!("`{text}` is not a fingerprint: {form}; nothing was sent"),
             )
         })?;
-        let pinned = verify::servers_by(move |shown| {
-            let roots = Arc::new(shown.authority(fingerprint)?);
+
+        let pinned = verify::servers_by(move |presented_chain| {
+            let roots = Arc::new(presented_chain.authority(fingerprint)?);
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, ringfort_net::tls::provider())
                     .build();
             let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
             verifier.verify_server_cert(
-                shown.certificate,
-                shown.intermediates,
-                shown.name,
+                presented_chain.certificate,
+                presented_chain.intermediates,
+                presented_chain.name,
                 &[],
-                shown.now,
+                presented_chain.now,
             )
         });
+
         let config = builder()?
             .dangerous()
             .with_custom_certificate_verifier(pinned)
             .with_no_client_auth();
         Ok(Self {
-            config: ready(config),
+            config: with_http1(config),
             whom: "the authority with that fingerprint".to_owned(),
         })
     }
@@ -103,13 +107,14 @@ fn builder() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier
         .map_err(|error| Failure::new(Exit::Internal, error.to_string()))
 }
 
-/// One request a connection: HTTP/1.1 is enough.
-fn ready(mut config: ClientConfig) -> Arc<ClientConfig> {
+/// Offers only HTTP/1.1, which is enough for one request at a time on a connection.
+fn with_http1(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Arc::new(config)
 }
 
-/// `sha256:9f86:d081:…`, with or without the word, the colons, and in capitals.
+/// Parses a fingerprint such as `sha256:9f86:d081:…`. The prefix and the separators are optional,
+/// and case is ignored.
 pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
     let text = text.trim().to_ascii_lowercase();
     let digits = text
@@ -119,6 +124,7 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
     if digits.len() != 2 * DIGEST_BYTES || !digits.chars().all(|c| c.is_ascii_hexdigit()) {
         return None;
     }
+
     let mut bytes = [0; DIGEST_BYTES];
     for (at, byte) in bytes.iter_mut().enumerate() {
         *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
@@ -126,7 +132,7 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
     Some(bytes)
 }
 
-/// Why a handshake failed, in words.
+/// Explains to the user why a TLS handshake failed.
 pub fn explain(error: &io::Error, host: &str, whom: &str) -> String {
     let inner = error
         .get_ref()
@@ -152,6 +158,7 @@ fn explain_certificate(reason: &CertificateError, host: &str, whom: &str) -> Str
                         connection"
         );
     }
+
     if let CertificateError::NotValidForNameContext { presented, .. } = reason {
         return format!(
             "its certificate is not made out for `{host}` but for {}; use one of these, or add `{host}` to the node's \
@@ -159,6 +166,7 @@ fn explain_certificate(reason: &CertificateError, host: &str, whom: &str) -> Str
             presented.join(", ")
         );
     }
+
     format!("its certificate is not accepted: {reason}")
 }
 

@@ -1,4 +1,4 @@
-//! `ringfort update`: brings another release to all machines, and follows it there.
+//! `ringfort update` rolls out another release to all machines, and shows the progress.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::{Channel, Vendor};
 use ringfort_runtime::worker;
 
-/// How often the machines are asked how far they are.
-const TICK: Duration = Duration::from_secs(1);
-/// Tries in a row without an answer: the machine that is asked restarts too.
-const SILENT_MAX: u32 = 120;
+/// How often the progress of a rollout is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many polls in a row may fail. Some do, because the polled machine restarts too.
+const FAILED_POLLS_MAX: u32 = 120;
 
 /// `ringfort update …`.
 #[derive(Subcommand, Debug)]
@@ -62,7 +62,7 @@ pub enum UpdateCommand {
 }
 
 pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
-    let (view, follows) = match command {
+    let (view, should_follow) = match command {
         None | Some(UpdateCommand::Status) => (client.ask(Method::GET, "/v1/update").await?, false),
         Some(UpdateCommand::Apply {
             from,
@@ -76,14 +76,15 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
             };
             (apply(client, from.as_deref(), channel).await?, !no_wait)
         }
-        Some(UpdateCommand::Pause) => (order(client, "pause").await?, false),
-        Some(UpdateCommand::Resume) => (order(client, "resume").await?, true),
-        Some(UpdateCommand::Cancel) => (order(client, "cancel").await?, false),
+        Some(UpdateCommand::Pause) => (send_action(client, "pause").await?, false),
+        Some(UpdateCommand::Resume) => (send_action(client, "resume").await?, true),
+        Some(UpdateCommand::Cancel) => (send_action(client, "cancel").await?, false),
         Some(UpdateCommand::Rollback) => (roll_back(client).await?, true),
-        Some(UpdateCommand::Raise) => (order(client, "raise").await?, false),
-        Some(UpdateCommand::Finish) => (order(client, "finish").await?, false),
+        Some(UpdateCommand::Raise) => (send_action(client, "raise").await?, false),
+        Some(UpdateCommand::Finish) => (send_action(client, "finish").await?, false),
     };
-    if follows {
+
+    if should_follow {
         follow_to_end(client, view, as_json).await
     } else {
         output::answer(&view, as_json, show)
@@ -94,6 +95,7 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
 pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> Done {
     let view = follow(client, view).await?;
     output::answer(&view, as_json, show)?;
+
     if read::<UpdateView>(&view)?
         .update
         .is_some_and(|it| it.state == "stopped")
@@ -106,13 +108,14 @@ pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -
     Ok(())
 }
 
-async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
+async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
     client
-        .ask(Method::POST, &format!("/v1/update/{order}"))
+        .ask(Method::POST, &format!("/v1/update/{action}"))
         .await
 }
 
-/// A release that waits would take the order for itself.
+/// Requests a rollback. If an update is staged but has not begun, the request cancels that update
+/// instead, so the user is warned.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update, way_back, ..
@@ -129,12 +132,13 @@ async fn roll_back(client: &Client) -> Result<Value, Failure> {
             "this cancels the update to {release}, which has not begun{again}"
         ));
     }
-    order(client, "rollback").await
+
+    send_action(client, "rollback").await
 }
 
 async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result<Value, Failure> {
     let Some(from) = from else {
-        return order(
+        return send_action(
             client,
             if channel == Channel::Stable {
                 "fetch"
@@ -144,6 +148,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
         )
         .await;
     };
+
     let bytes = match from
         .to_str()
         .filter(|from| from.starts_with("https://") || from.starts_with("http://"))
@@ -151,6 +156,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
         Some(url) => download(url.to_owned(), channel).await?,
         None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,
     };
+
     client
         .send(Method::POST, "/v1/update", &[], full_body(bytes))
         .await?
@@ -158,7 +164,8 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
         .await
 }
 
-/// Gets the newest release from a list; the machine checks it like any file.
+/// Downloads the newest release from a vendor's list. The machine verifies it like any uploaded
+/// file.
 async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let (proxy, authorities) = RunArguments::default().load()?.way_out();
     let vendor = Vendor {
@@ -167,6 +174,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
         authorities,
         ignored: None,
     };
+
     let fetched = worker::block("downloading the release", move || {
         let failed = |source| NodeError::Io {
             doing: "storing the release",
@@ -183,6 +191,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
         file.read_to_end(&mut bytes).map_err(failed)?;
         Ok(Some(bytes))
     });
+
     let fetched = fetched
         .await
         .map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
@@ -194,10 +203,10 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     })
 }
 
-/// Tells of every step, and of what it waits for, until the update is over.
+/// Prints each step of an update, and what it waits for, until the update is over.
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
-    let mut told = Vec::new();
-    let mut silent = 0;
+    let mut printed = Vec::new();
+    let mut failed_polls = 0;
     while let Some(update) = read::<UpdateView>(&view)?
         .update
         .filter(|it| matches!(&*it.state, "going" | "waiting"))
@@ -206,43 +215,46 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
             .machines
             .iter()
             .map(|machine| format!("{}: {}", machine.name, machine.state));
-        let waits_for = update.waits_for.as_ref();
-        // A restart is news already.
+        // A restart is already printed as a step, so the wait for it is not.
         let restarts = update
             .machines
             .iter()
             .any(|machine| machine.state == "restarting");
-        for line in steps.chain(
-            waits_for
-                .filter(|_| !restarts)
-                .map(|what| format!("waiting for {what}")),
-        ) {
-            if !told.contains(&line) {
+        let waits_for = if restarts {
+            None
+        } else {
+            update.waits_for.as_ref()
+        };
+        for line in steps.chain(waits_for.map(|what| format!("waiting for {what}"))) {
+            if !printed.contains(&line) {
                 output::note(&line);
-                told.push(line);
+                printed.push(line);
             }
         }
+
         if let Some(down) = left_out_of_rollback(client, &update).await {
             output::note(format_args!(
                 "the rollback is done, except on {down}; a machine that is down follows when it returns"
             ));
             break;
         }
-        tokio::time::sleep(TICK).await;
+
+        tokio::time::sleep(POLL_INTERVAL).await;
         match client.ask(Method::GET, "/v1/update").await {
-            Ok(next) => (view, silent) = (next, 0),
-            Err(_restarting) if silent < SILENT_MAX => silent += 1,
+            Ok(next) => (view, failed_polls) = (next, 0),
+            Err(_restarting) if failed_polls < FAILED_POLLS_MAX => failed_polls += 1,
             Err(failure) => return Err(failure),
         }
     }
     Ok(view)
 }
 
-/// The names of the machines that are down, once all others have gone back.
+/// Returns the names of the machines that are down, once all others have rolled back.
 async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<String> {
     if !update.is_rollback {
         return None;
     }
+
     let Members { members } = client.get("/v1/members").await.ok()?;
     let is_down = |name: &&str| {
         members
@@ -272,6 +284,7 @@ fn show(
             "This machine runs release {release}. There was no update yet."
         ));
     };
+
     let what = if update.is_rollback {
         "Rollback"
     } else {
@@ -287,6 +300,7 @@ fn show(
         ..
     } = update;
     output::line(format_args!("{what} from {before} to {release}: {state}"));
+
     if is_preview {
         return output::line(
             "It has not begun. `ringfort update resume` begins it, and `ringfort update cancel` drops it.",
@@ -297,9 +311,12 @@ fn show(
             "The way back to {before} is open until `ringfort update finish`."
         ));
     }
-    if let Some(what) = waits_for.filter(|_| state == "going") {
+    if let Some(what) = waits_for
+        && state == "going"
+    {
         output::line(format_args!("It waits for {what}."));
     }
+
     let head = [
         "MACHINE",
         "RELEASE",
@@ -308,14 +325,14 @@ fn show(
         "FAILED REQUESTS",
         "REASON",
     ];
-    print_fields(machines, &head, |it| {
+    print_fields(machines, &head, |machine| {
         (
-            it.name,
-            it.release,
-            it.state,
-            it.away_ms,
-            it.failed_requests,
-            it.reason,
+            machine.name,
+            machine.release,
+            machine.state,
+            machine.away_ms,
+            machine.failed_requests,
+            machine.reason,
         )
     });
 }

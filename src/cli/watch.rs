@@ -12,8 +12,8 @@ use crate::output;
 use crate::output::Done;
 use ringfort_features::watch::event::ChangeEvent;
 
-/// Three beats.
-const SILENCE: Duration = Duration::from_secs(15);
+/// A stream counts as lost after three missed heartbeats.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `ringfort watch`.
 #[derive(Args, Debug)]
@@ -31,7 +31,7 @@ pub struct WatchArguments {
 /// Runs `ringfort watch` until its output is closed.
 ///
 /// # Errors
-/// There is no way to the node at the beginning, the bucket is gone, or the token has ended.
+/// Fails if the first connection fails, the bucket is removed, or the token is no longer valid.
 pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool) -> Done {
     let WatchArguments {
         bucket,
@@ -43,16 +43,18 @@ pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool
         escape(bucket.as_bytes()),
         escape(prefix.as_bytes())
     );
+
     let mut stream = EventStream::open(&client, &path, "").await?;
     loop {
-        let Ok(Ok(Some(event))) = tokio::time::timeout(SILENCE, stream.next()).await else {
+        let Ok(Ok(Some(event))) = tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await else {
             output::note("the connection to the machine is lost; trying again");
             stream.reopen(&client, &path).await?;
             continue;
         };
+
         match event.name.as_str() {
             "beat" => {}
-            "end" => match elsewhere(&client, &event.data, &path).await {
+            "end" => match reconnect_to_other_node(&client, &event.data, &path).await {
                 Some(moved) => (client, stream) = moved,
                 None => stream.reopen(&client, &path).await?,
             },
@@ -62,13 +64,18 @@ pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool
     }
 }
 
-/// A stream at one of the machines that an `end` names.
-async fn elsewhere(client: &Client, end: &Value, path: &str) -> Option<(Client, EventStream)> {
-    // The control socket needs no token, and no other machine would accept that.
-    let urls = end
-        .get("nodes")?
-        .as_array()
-        .filter(|_| !matches!(client.target(), Target::Socket(_)))?;
+/// Opens a stream at one of the machines that an `end` event names.
+async fn reconnect_to_other_node(
+    client: &Client,
+    end: &Value,
+    path: &str,
+) -> Option<(Client, EventStream)> {
+    // A client of the control socket has no token, so no other machine would accept it.
+    if matches!(client.target(), Target::Socket(_)) {
+        return None;
+    }
+
+    let urls = end.get("nodes")?.as_array()?;
     for other in urls
         .iter()
         .filter_map(|url| Target::parse(url.as_str()?).ok())
@@ -82,18 +89,18 @@ async fn elsewhere(client: &Client, end: &Value, path: &str) -> Option<(Client, 
 }
 
 fn line(Event { name, data }: &Event, as_json: bool) -> String {
-    if let Some(mut members) = data.as_object().filter(|_| as_json).cloned() {
+    if as_json && let Some(mut members) = data.as_object().cloned() {
         members.insert("event".to_owned(), name.as_str().into());
         return format!("{}\n", Value::Object(members));
     }
-    let Some(change) = ChangeEvent::deserialize(data)
-        .ok()
-        .filter(|_| name == "change")
-    else {
-        return format!("{name}\n");
+
+    let change = match ChangeEvent::deserialize(data) {
+        Ok(change) if name == "change" => change,
+        Ok(_) | Err(_) => return format!("{name}\n"),
     };
-    let word = if change.deleted { "deleted" } else { "changed" };
-    // Keys and texts stand in quotes, so that one event is one line whatever they contain.
+
+    let verb = if change.deleted { "deleted" } else { "changed" };
+    // Keys and texts are quoted, so that an event is one line whatever they contain.
     let [key, text] = [
         change.key.or(change.key_b64.as_deref()),
         change.text.or(change.value_b64.as_deref()),
@@ -104,6 +111,7 @@ fn line(Event { name, data }: &Event, as_json: bool) -> String {
             .value
             .map_or("null".to_owned(), |json| json.to_string())
     });
+
     let shown = key.into_iter().chain(text.or(json));
-    shown.fold(word.to_owned(), |line, member| format!("{line} {member}")) + "\n"
+    shown.fold(verb.to_owned(), |line, member| format!("{line} {member}")) + "\n"
 }

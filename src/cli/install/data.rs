@@ -1,5 +1,5 @@
-//! What `install` and `uninstall` do in the data directory. They run as root, and the service's
-//! user can put a link in the place of anything there, at any moment. So nothing here follows a
+//! The changes that `install` and `uninstall` make in the data directory. Both run as root, and the
+//! service's user can replace any entry with a link at any moment. So this module never follows a
 //! link below that directory.
 
 use std::ffi::CStr;
@@ -27,13 +27,15 @@ pub(super) fn prepare(
         fs::create_dir_all(data)?;
         fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
     }
+
     if let Some(token) = join {
         replace(&data.join(config::JOIN_FILE), token.as_bytes())?;
     }
+
     let Some((user, group)) = owner else {
         return Ok(());
     };
-    give(
+    chown_recursively(
         fs::File::open(data)?.as_fd(),
         c".",
         Uid::from_raw(user),
@@ -41,12 +43,13 @@ pub(super) fn prepare(
     )
 }
 
-/// Moves the configuration to the data, and closes the directory to a later user with the service's
-/// number. The contents keep their owner: if they became root's, root would trust programs and
-/// links that the service left there.
+/// Moves the configuration into the data directory, and closes the directory to any later user who
+/// gets the service's user id. The contents keep their owner: if they became root's, root would
+/// trust programs and links that the service left there.
 pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
     chown(data, Some(0), Some(0))?;
     fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
+
     if configuration.exists() {
         replace(&data.join(config::FILE), &fs::read(configuration)?)?;
         fs::remove_file(configuration)?;
@@ -54,32 +57,35 @@ pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// When the node got the certificate of its cluster. It changes with a join, and needs no file of
-/// the service to be opened.
+/// Returns when the node received its cluster's certificate. A join changes this time, and reading
+/// it opens no file of the service.
 pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
     data.join("identity/ca.pem")
         .symlink_metadata()
-        .and_then(|about| about.modified())
+        .and_then(|metadata| metadata.modified())
         .ok()
 }
 
 fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Half a token would keep the service from starting.
+    // The file is replaced atomically, because a partial token would keep the service from
+    // starting.
     let new = file.with_extension("new");
-    let _none = fs::remove_file(&new);
-    let mut written = fs::OpenOptions::new()
+    let _may_not_exist = fs::remove_file(&new);
+
+    let mut writer = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&new)?;
-    written.write_all(bytes)?;
-    written.sync_all()?;
+
+    writer.write_all(bytes)?;
+    writer.sync_all()?;
     fs::rename(new, file)
 }
 
-/// Changes the owner of an entry and of all below it. Works on descriptors, because a path can
-/// change its meaning.
-fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
+/// Changes the owner of an entry and of everything below it. Uses file descriptors, because the
+/// service could redirect a path meanwhile.
+fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
     let entry = match openat(
         parent,
         name,
@@ -90,8 +96,9 @@ fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Resul
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
-    let about = fstat(&entry)?;
-    if FileType::from_raw_mode(about.st_mode) == FileType::Directory {
+
+    let metadata = fstat(&entry)?;
+    if FileType::from_raw_mode(metadata.st_mode) == FileType::Directory {
         for child in Dir::new(openat(
             &entry,
             c".",
@@ -100,12 +107,12 @@ fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Resul
         )?)? {
             let child = child?;
             if ![c".", c".."].contains(&child.file_name()) {
-                give(entry.as_fd(), child.file_name(), user, group)?;
+                chown_recursively(entry.as_fd(), child.file_name(), user, group)?;
             }
         }
-    } else if about.st_nlink > 1 {
-        // Its other name may be anywhere.
-        if about.st_uid != user.as_raw() {
+    } else if metadata.st_nlink > 1 {
+        // Another hard link to this file may be outside the data directory.
+        if metadata.st_uid != user.as_raw() {
             output::note(format_args!(
                 "{name:?} in the data directory has several hard links and keeps its owner; if the service needs it, \
                  remove the other links and install again"
@@ -113,7 +120,8 @@ fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Resul
         }
         return Ok(());
     }
-    if (about.st_uid, about.st_gid) != (user.as_raw(), group.as_raw()) {
+
+    if (metadata.st_uid, metadata.st_gid) != (user.as_raw(), group.as_raw()) {
         chownat(&entry, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
     }
     Ok(())

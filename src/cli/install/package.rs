@@ -1,13 +1,13 @@
-//! `ringfort install` where the Debian package is installed. The program and the unit are the
-//! package's: a second copy would hide them, and upgrades of the package would no longer count. So
-//! it only configures.
+//! `ringfort install` on a machine that has the Debian package. The package owns the program and
+//! the unit. A second copy would shadow them and make package upgrades ineffective, so the command
+//! only writes configuration.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
 
-use super::{InstallArguments, LIST, Piece, is_low};
+use super::{InstallArguments, InstallFile, LIST, is_privileged_port};
 use crate::output;
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
@@ -15,12 +15,13 @@ use ringfort_base::{program, release};
 use ringfort_config as config;
 use ringfort_config::Config;
 
-/// `installer/deb/postrm` removes it.
+/// The drop-in that lets the service bind a port below 1024. `installer/deb/postrm` removes it.
 const LOW_PORT: &str = "/etc/systemd/system/ringfort.service.d/low-port.conf";
 const LOW_PORT_RIGHTS: &str = "# Written by `ringfort install`: `listen` has a port below 1024.\n[Service]\n\
     CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\nPrivateUsers=no\n";
 
-/// Says what the operator may not expect.
+/// Warns if this program is not the packaged one, or if an earlier installation shadows the
+/// package.
 pub(super) fn announce() {
     if program::own().is_ok_and(|own| own != Path::new(program::PACKAGED)) {
         output::note(format_args!(
@@ -29,6 +30,7 @@ pub(super) fn announce() {
             release::own()
         ));
     }
+
     if Path::new(LIST).exists() {
         output::note(
             "an earlier `ringfort install` hides the package's program and unit; `ringfort uninstall` removes its files \
@@ -37,9 +39,10 @@ pub(super) fn announce() {
     }
 }
 
-/// The package brings a configuration, so the options are written into that.
-pub(super) fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
-    let in_force = config::file_beside(Path::new(config::INSTALLED_DATA));
+/// Returns the files to write. The package includes a configuration file, so the options are edited
+/// into that file.
+pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
+    let active_file = config::file_beside(Path::new(config::INSTALLED_DATA));
     let listen = Some(options.listen.join(",")).filter(|listen| !listen.is_empty());
     let given = [
         ("listen", listen.as_ref()),
@@ -50,45 +53,54 @@ pub(super) fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> 
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?.clone())))
         .collect();
+
     let refused = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
-    let wanted = Config::load(None, std::iter::empty(), &given).map_err(refused)?;
-    let mut pieces = Vec::new();
-    if wanted.listen().iter().any(|url| is_low(&url.to_string())) {
-        pieces.push(Piece {
+    let requested = Config::load(None, std::iter::empty(), &given).map_err(refused)?;
+
+    let mut files = Vec::new();
+    if requested
+        .listen()
+        .iter()
+        .any(|url| is_privileged_port(&url.to_string()))
+    {
+        files.push(InstallFile {
             path: LOW_PORT,
             mode: 0o644,
             bytes: LOW_PORT_RIGHTS.into(),
         });
     }
+
     if given.is_empty() {
-        return Ok(pieces);
+        return Ok(files);
     }
-    if in_force != Path::new(config::DEFAULT_FILE) {
+    if active_file != Path::new(config::DEFAULT_FILE) {
         let why = format!(
             "{} is in force; write --listen, --name and --zone there",
-            in_force.display()
+            active_file.display()
         );
         return Err(Failure::new(
             Exit::Config,
             format!("{why}; nothing was changed"),
         ));
     }
-    let before =
-        fs::read_to_string(&in_force).map_err(|error| Failure::io(in_force.display(), &error))?;
+
+    let before = fs::read_to_string(&active_file)
+        .map_err(|error| Failure::io(active_file.display(), &error))?;
     let text = with_values(&before, &given);
     Config::from_text(&text).map_err(|_spans_lines| {
         let why = format!(
             "{} cannot be edited; write --listen, --name and --zone there",
-            in_force.display()
+            active_file.display()
         );
         Failure::new(Exit::Config, format!("{why}; nothing was changed"))
     })?;
-    pieces.push(Piece {
+
+    files.push(InstallFile {
         path: config::DEFAULT_FILE,
         mode: 0o644,
         bytes: text.into_bytes(),
     });
-    Ok(pieces)
+    Ok(files)
 }
 
 /// Replaces the line of each key, or adds one. All other lines stay.

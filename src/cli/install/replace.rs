@@ -18,7 +18,7 @@ use flate2::write::GzEncoder;
 use rustix::fs::OFlags;
 use self_update::{Move, VerifyingKey};
 
-use super::{MANUAL, Piece, SHELLS, write};
+use super::{InstallFile, MANUAL, SHELLS, write};
 use crate::output::{self, Done, Failure};
 use ringfort_admin::update::archive;
 use ringfort_base::exit::Exit;
@@ -65,7 +65,7 @@ fn replace_program(archive: &Path, keys: &Path) -> Done {
     let installed =
         std::env::current_exe().map_err(|error| Failure::io("this program's file", &error))?;
 
-    // Beside the program, because only a rename within one file system is atomic.
+    // Stage beside the program, because only a rename within one file system is atomic.
     let staging = installed.with_file_name(".ringfort-update");
     let _of_an_interrupted_run = fs::remove_dir_all(&staging);
     data_dir::make(&staging).map_err(|error| Failure::io(staging.display(), &error))?;
@@ -161,7 +161,8 @@ fn check_protected(path: &Path) -> Done {
     Err(Failure::new(Exit::Denied, why))
 }
 
-/// A pipe or a device in the file's place would block, or never end.
+/// Refuses anything but a regular file, because reading a pipe or a device could block or never
+/// end.
 fn copy_regular_file(from: &Path, to: &Path) -> io::Result<()> {
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
     let source = File::options()
@@ -171,6 +172,7 @@ fn copy_regular_file(from: &Path, to: &Path) -> io::Result<()> {
     if !source.metadata()?.is_file() {
         return Err(io::Error::other("it is no regular file"));
     }
+
     io::copy(
         &mut source.take(RELEASE_FILE_BYTES_MAX),
         &mut File::create_new(to)?,
@@ -218,9 +220,10 @@ fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
         encoder.write_all(&bytes)?;
         bytes = encoder.finish()?;
     }
+
     write(
         Path::new(path),
-        &Piece {
+        &InstallFile {
             path,
             mode: 0o644,
             bytes,

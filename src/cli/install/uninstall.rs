@@ -1,5 +1,5 @@
-//! `ringfort uninstall`: what [`super::install`] made goes, the data stays unless somebody names
-//! the machine.
+//! `ringfort uninstall` removes what [`super::install`] created. It keeps the data unless `--purge`
+//! is confirmed with the machine's name.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,8 @@ use std::path::Path;
 use clap::Args;
 
 use super::{
-    InstallArguments, LIST, USER, call, check_machine, data, owner, package, systemctl, write_each,
+    InstallArguments, LIST, USER, check_machine, data, owner, package, run_program, systemctl,
+    write_each,
 };
 use crate::output;
 use crate::output::{Done, Failure};
@@ -30,18 +31,20 @@ pub struct UninstallArguments {
 /// Runs `ringfort uninstall`.
 ///
 /// # Errors
-/// Where nothing is installed, or a name is wrong.
+/// Fails if nothing is installed, or if `--confirm` is not the machine's name.
 pub fn uninstall(options: &UninstallArguments) -> Done {
     check_machine()?;
     if program::is_packaged() {
-        return uncover_package(options);
+        return remove_files_shadowing_package(options);
     }
+
     let Ok(list) = fs::read_to_string(LIST) else {
         let why = format!(
             "{LIST} is missing, so `ringfort install` did not run here; nothing was changed"
         );
         return Err(Failure::new(Exit::NoInput, why));
     };
+
     let name = RunArguments::default().load()?.name();
     if options.purge && options.confirm.as_deref() != Some(name.as_str()) {
         let why = format!(
@@ -49,19 +52,22 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
         );
         return Err(Failure::new(Exit::Usage, why));
     }
+
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     let data = Path::new(config::INSTALLED_DATA);
-    let left = if options.purge {
+    let data_result = if options.purge {
         fs::remove_dir_all(data)
     } else {
         data::keep(data, Path::new(config::DEFAULT_FILE))
     };
-    left.map_err(|error| Failure::io(data.display(), &error))?;
+    data_result.map_err(|error| Failure::io(data.display(), &error))?;
+
     remove(list.lines());
     systemctl(&["daemon-reload"])?;
     if owner().is_some() {
-        call("userdel", &[USER])?;
+        run_program("userdel", &[USER])?;
     }
+
     output::line("Ringfort is no longer installed.");
     if !options.purge {
         output::line(format_args!(
@@ -73,24 +79,31 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
     Ok(())
 }
 
-/// The user, the data and the configuration are the package's. Only the files of an earlier
-/// installation go.
-fn uncover_package(options: &UninstallArguments) -> Done {
-    let Some(list) = fs::read_to_string(LIST).ok().filter(|_| !options.purge) else {
-        let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
+/// Removes only the files of an earlier `ringfort install`. The user, the data and the
+/// configuration belong to the Debian package.
+fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
+    let list = match fs::read_to_string(LIST) {
+        Ok(list) if !options.purge => list,
+        Ok(_) | Err(_) => {
+            let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
                    ringfort` deletes the data too; nothing was changed";
-        return Err(Failure::new(Exit::Usage, why));
+            return Err(Failure::new(Exit::Usage, why));
+        }
     };
-    // A low port keeps its right.
+
+    // Keep the capability to bind a port below 1024, which the removed unit may have granted.
     write_each(
-        &package::pieces(&InstallArguments::default())?,
+        &package::install_files(&InstallArguments::default())?,
         &mut Vec::new(),
     )?;
-    // The link that enables the service leads to the unit that goes.
+
+    // Disable the service first, because the link that enables it points to the unit that is
+    // removed.
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     remove(list.lines().filter(|path| *path != config::DEFAULT_FILE));
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", "--quiet", "ringfort"])?;
+
     output::line(
         "The files of `ringfort install` are removed. The Debian package runs now, with the same data.",
     );
@@ -99,8 +112,8 @@ fn uncover_package(options: &UninstallArguments) -> Done {
 
 fn remove<'a>(list: impl DoubleEndedIterator<Item = &'a str>) {
     for path in list.rev().map(Path::new) {
-        // A directory in which somebody has put something stays.
-        let _stays = if path.is_dir() {
+        // A directory is removed only if it is empty, so files of others are kept.
+        let _may_not_be_empty = if path.is_dir() {
             fs::remove_dir(path)
         } else {
             fs::remove_file(path)

@@ -1,5 +1,5 @@
-//! A value for every device before the run, so that reads find one: one import, written as it is
-//! sent.
+//! Writes a value for every device before the run, so that reads find one. The values are generated
+//! while they are sent as one import.
 
 use std::io;
 
@@ -15,13 +15,13 @@ use crate::output::{Failure, read};
 use ringfort_base::exit::Exit;
 use ringfort_transfer::import::ImportReport;
 
-/// Rows sent in one piece.
-const ROWS_AT_ONCE: u64 = 500;
+/// The number of rows in one chunk of the request body.
+const ROWS_PER_CHUNK: u64 = 500;
 
 /// Writes a value of `size` letters for each of `devices` devices.
 ///
 /// # Errors
-/// Of the node or the way to it; the devices written so far keep their value.
+/// Fails if the request fails or the node rejects a value. The values written so far are kept.
 pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> Result<(), Failure> {
     let path = format!(
         "/v1/buckets/{}/import?format=ndjson",
@@ -31,24 +31,27 @@ pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> R
     output::note(format_args!(
         "filling: one value for each of {devices} devices"
     ));
+
     let value = "x".repeat(size);
-    let counted = bar.clone();
-    let pieces = (0..devices)
-        .step_by(usize::try_from(ROWS_AT_ONCE).unwrap_or(1))
+    let body_bar = bar.clone();
+    let chunks = (0..devices)
+        .step_by(usize::try_from(ROWS_PER_CHUNK).unwrap_or(1))
         .map(move |first| {
-            let rows = first..devices.min(first + ROWS_AT_ONCE);
-            counted.set_position(rows.end);
+            let rows = first..devices.min(first + ROWS_PER_CHUNK);
+            body_bar.set_position(rows.end);
             let rows = rows
                 .map(|device| format!("{{\"key\":\"device-{device}\",\"value\":\"{value}\"}}\n"));
             Ok::<_, io::Error>(Frame::data(Bytes::from(rows.collect::<String>())))
         });
-    let body = BodyExt::boxed(StreamBody::new(stream::iter(pieces)));
+    let body = BodyExt::boxed(StreamBody::new(stream::iter(chunks)));
+
     let report = client
         .send(Method::POST, &path, &[], body)
         .await?
         .json()
         .await;
     bar.finish_and_clear();
+
     let ImportReport { rejected, .. } = read(&report?)?;
     if rejected > 0 {
         let message =

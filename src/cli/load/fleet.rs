@@ -27,26 +27,29 @@ impl Fleet {
                 "--fleet needs --url and a token, because the control socket checks no tokens",
             ));
         }
+
         let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes())
             .map_err(internal)?;
         let name = format!("load-{}", factory.public.fingerprint());
-        let own = vec![format!("{bucket}/{ID}")];
+
+        let own_key_pattern = vec![format!("{bucket}/{ID}")];
         let keys = vec![keys::write_public(&factory.public)];
         let definition = Document {
             keys,
-            read: own.clone(),
-            write: own,
+            read: own_key_pattern.clone(),
+            write: own_key_pattern,
             rate: Some(RATE_MAX),
             volume: None,
         };
+
         client
             .tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition)
             .await?;
         Ok(Self { name, factory })
     }
 
-    /// Signed anew for each request, so that a device costs no memory here. Ed25519 gives the same
-    /// token each time.
+    /// Returns the `Authorization` value of a device. The token is signed for each request, so that
+    /// devices need no memory. Ed25519 is deterministic, so it is the same each time.
     pub fn bearer(&self, device: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",

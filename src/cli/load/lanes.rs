@@ -1,7 +1,7 @@
-//! Connections that work off the schedule. A lane that is free takes the next request, waits until
-//! it is due, sends it and waits for the answer. While all lanes wait, requests that fall due stay
-//! in the schedule; whoever takes them later still counts from when they were due. So a node that
-//! stands still is seen by every request it keeps waiting, not only by the one it was working on.
+//! The connections that execute the schedule. A free lane takes the next request, waits until it is
+//! due, sends it and waits for the response. While all lanes are busy, due requests stay in the
+//! schedule, and their latency still counts from when they were due. So a stalled node affects
+//! every request that it delays, and not only those in flight (no coordinated omission).
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -13,24 +13,24 @@ use hyper::body::Bytes;
 
 use crate::client::{Answer, Client, Connection, Target};
 use crate::load::plan::{Arrival, Operation, Plan};
-use crate::load::tally::{Tally, Trouble};
+use crate::load::tally::{RequestError, Tally};
 use crate::load::timer::Timer;
 use crate::output::Failure;
 use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
 use ringfort_base::time;
 use ringfort_net::client::full_body;
 
-/// Before a lane without a connection tries again: a node that restarts is met soon and not
-/// hammered.
+/// How long a lane waits before it retries a failed connection. A restarted node is found soon, but
+/// is not flooded.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);
 
-/// What lanes send.
-pub struct Work {
-    /// Up to the device's number.
+/// Describes the requests that the lanes send.
+pub struct Workload {
+    /// The path of a device's key, without the device's number at its end.
     pub path: String,
-    /// Values are windows of this.
+    /// Random bytes, of which each value is a slice.
     pub pool: Bytes,
-    /// Bytes of one value.
+    /// The size of one value in bytes.
     pub size: usize,
     /// Signs the tokens of the devices; without it all use the token of the command.
     pub fleet: Option<super::fleet::Fleet>,
@@ -40,7 +40,7 @@ pub struct Work {
     pub reads_back: bool,
 }
 
-impl Work {
+impl Workload {
     /// Sends a request of a device for its own key.
     pub async fn send(
         &self,
@@ -60,6 +60,7 @@ impl Work {
             .copied()
             .chain(bearer.as_deref().map(|bearer| ("authorization", bearer)))
             .collect();
+
         connection
             .send(
                 method,
@@ -77,36 +78,36 @@ impl Work {
     }
 }
 
-/// One connection and its alarm clock.
+/// One connection, with the timer that waits for its next request.
 struct Lane {
-    /// Where it goes.
+    /// The node to which this lane connects.
     node: Client,
     connection: Option<Connection>,
     timer: Timer,
 }
 
-/// What an answer said.
-struct Exchanged {
+/// What a lane keeps of a response.
+struct ResponseSummary {
     status: u16,
-    /// Of the value that crossed.
+    /// The size of the value that was written or read.
     bytes: usize,
-    after: After,
+    next_connection: NextConnection,
 }
 
 /// Where a lane's next request goes.
-enum After {
-    /// Over the same connection.
-    Stay,
-    /// Over another one to the same machine.
-    Anew,
-    /// To another machine.
+enum NextConnection {
+    /// The lane keeps its connection.
+    Reuse,
+    /// The lane opens a new connection to the same machine.
+    Reconnect,
+    /// The lane connects to another machine.
     Move(Target),
 }
 
-/// A run while it goes on: one task, many lanes.
-pub struct Run<'a> {
+/// A load run in progress. One task drives all of its lanes.
+pub struct LoadRun<'a> {
     client: &'a Client,
-    work: &'a Work,
+    workload: &'a Workload,
     plan: RefCell<Plan>,
     tally: RefCell<Tally>,
     length: Duration,
@@ -114,14 +115,14 @@ pub struct Run<'a> {
     began: Instant,
 }
 
-impl<'a> Run<'a> {
-    /// Opens all connections; then the clock starts.
+impl<'a> LoadRun<'a> {
+    /// Opens all connections, and then starts the clock.
     ///
     /// # Errors
-    /// Where a connection or its timer cannot be had; nothing was sent.
+    /// Fails if a connection or its timer cannot be created. No request was sent then.
     pub async fn open(
         client: &'a Client,
-        work: &'a Work,
+        workload: &'a Workload,
         plan: Plan,
         length: Duration,
         connections: usize,
@@ -136,10 +137,11 @@ impl<'a> Run<'a> {
             })
         };
         let lanes = try_join_all((0..connections).map(|_| lane())).await?;
+
         let tally = RefCell::new(Tally::new()?);
         Ok(Self {
             client,
-            work,
+            workload,
             plan: plan.into(),
             tally,
             length,
@@ -148,11 +150,11 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Works until the schedule has ended and every request sent has its answer or is given up.
+    /// Runs until the schedule has ended and every request has a response or has failed.
     ///
     /// # Errors
-    /// Where the kernel's timers fail.
-    pub async fn work_off(&self) -> io::Result<()> {
+    /// Fails if a kernel timer fails.
+    pub async fn run_to_end(&self) -> io::Result<()> {
         let lanes = self.lanes.take();
         join_all(lanes.into_iter().map(|lane| self.drive(lane)))
             .await
@@ -160,19 +162,19 @@ impl<'a> Run<'a> {
             .collect()
     }
 
-    /// How long it has gone on.
+    /// Returns the time since the run began.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// What was measured so far.
-    pub fn so_far<T>(&self, look: impl FnOnce(&mut Tally) -> T) -> T {
+    /// Calls `inspect` with the measurements so far.
+    pub fn with_tally<T>(&self, inspect: impl FnOnce(&mut Tally) -> T) -> T {
         let mut tally = self.tally.borrow_mut();
         tally.elapsed = self.elapsed();
-        look(&mut tally)
+        inspect(&mut tally)
     }
 
-    /// What was measured in all.
+    /// Ends the run and returns its measurements.
     pub fn end(self, interrupted: bool) -> Tally {
         let elapsed = self.elapsed();
         let mut tally = self.tally.into_inner();
@@ -182,8 +184,8 @@ impl<'a> Run<'a> {
         tally
     }
 
-    /// The next request; `None` where the run is over. What is still overdue then stays in the
-    /// schedule.
+    /// Returns the next request, or `None` once the run is over. Overdue requests then stay in the
+    /// schedule, and count as missed.
     fn take(&self) -> Option<Arrival> {
         let now = self.elapsed();
         if now >= self.length {
@@ -198,28 +200,32 @@ impl<'a> Run<'a> {
             if lane.connection.is_none() && self.elapsed() < self.length {
                 lane.connection = lane.node.open().await.ok();
                 if lane.connection.is_none() {
-                    // Where it was sent nobody is: back to where it began.
+                    // The lane may have moved to an unreachable node, so return to the original
+                    // one.
                     lane.node = self.client.clone();
                     tokio::time::sleep(RECONNECT_AFTER).await;
                     continue;
                 }
             }
+
             let Some(connection) = &mut lane.connection else {
                 return Ok(());
             };
             let Some(arrival) = self.take() else {
                 return Ok(());
             };
+
             lane.timer.until(self.began + arrival.due).await?;
-            let mut after = self.ask(connection, arrival).await;
-            if self.work.reads_back {
-                if !matches!(after, After::Stay)
-                    && let Ok(anew) = lane.node.open().await
+            let mut next_connection = self.send_and_record(connection, arrival).await;
+
+            if self.workload.reads_back {
+                if !matches!(next_connection, NextConnection::Reuse)
+                    && let Ok(reopened) = lane.node.open().await
                 {
-                    *connection = anew;
+                    *connection = reopened;
                 }
-                after = self
-                    .ask(
+                next_connection = self
+                    .send_and_record(
                         connection,
                         Arrival {
                             operation: Operation::Read,
@@ -229,10 +235,11 @@ impl<'a> Run<'a> {
                     )
                     .await;
             }
-            match after {
-                After::Stay => {}
-                After::Anew => lane.connection = None,
-                After::Move(target) => {
+
+            match next_connection {
+                NextConnection::Reuse => {}
+                NextConnection::Reconnect => lane.connection = None,
+                NextConnection::Move(target) => {
                     lane.connection = None;
                     lane.node = self.client.at(target);
                     self.tally.borrow_mut().moved += 1;
@@ -241,97 +248,111 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// One request, and what becomes of its connection.
-    async fn ask(&self, connection: &mut Connection, arrival: Arrival) -> After {
+    /// Sends one request and records its result. Returns which connection the lane uses next.
+    async fn send_and_record(
+        &self,
+        connection: &mut Connection,
+        arrival: Arrival,
+    ) -> NextConnection {
         let operation = arrival.operation;
         self.tally.borrow_mut().sent();
-        let asked =
+        let result =
             tokio::time::timeout(LOAD_ANSWER_TIMEOUT, self.exchange(connection, arrival)).await;
         let latency = self.elapsed().saturating_sub(arrival.due);
+
         let mut tally = self.tally.borrow_mut();
-        let why = match asked {
-            Ok(Ok(Exchanged {
+        let error = match result {
+            Ok(Ok(ResponseSummary {
                 status: 200 | 300,
                 bytes,
-                after,
+                next_connection,
             })) => {
                 tally.answered(operation, latency, bytes);
-                return after;
+                return next_connection;
             }
-            Ok(Ok(Exchanged {
-                status: 404, after, ..
+            Ok(Ok(ResponseSummary {
+                status: 404,
+                next_connection,
+                ..
             })) if operation == Operation::Read => {
                 tally.answered(operation, latency, 0);
-                tally.was_absent(operation);
-                return after;
+                tally.record_absent(operation);
+                return next_connection;
             }
-            Ok(Ok(Exchanged { status, after, .. })) => {
-                tally.failed(operation, Trouble::Status(status));
-                return after;
+            Ok(Ok(ResponseSummary {
+                status,
+                next_connection,
+                ..
+            })) => {
+                tally.failed(operation, RequestError::Status(status));
+                return next_connection;
             }
-            Ok(Err(_broken)) => Trouble::Broken,
-            Err(_elapsed) => Trouble::TimedOut,
+            Ok(Err(_broken)) => RequestError::Broken,
+            Err(_elapsed) => RequestError::TimedOut,
         };
-        tally.failed(operation, why);
-        After::Anew
+        tally.failed(operation, error);
+        NextConnection::Reconnect
     }
 
-    /// Sends a request and reads its answer to the end.
+    /// Sends a request and reads its response to the end.
     async fn exchange(
         &self,
         connection: &mut Connection,
         arrival: Arrival,
-    ) -> Result<Exchanged, Failure> {
+    ) -> Result<ResponseSummary, Failure> {
         let key = (arrival.device, "");
-        let (mut answer, sent) = match arrival.operation {
+        let (mut response, sent) = match arrival.operation {
             Operation::Read => (
-                self.work
+                self.workload
                     .send(connection, Method::GET, key, &[], Bytes::new())
                     .await?,
                 None,
             ),
             Operation::Write => {
-                let value = self.work.value(arrival.draw);
+                let value = self.workload.value(arrival.draw);
                 let bytes = value.len();
                 let headers = [("content-type", "text/plain")];
                 (
-                    self.work
+                    self.workload
                         .send(connection, Method::PUT, key, &headers, value)
                         .await?,
                     Some(bytes),
                 )
             }
         };
+
         let mut read = 0;
-        while let Some(piece) = answer.piece().await? {
+        while let Some(piece) = response.piece().await? {
             read += piece.len();
         }
-        let status = answer.head.status.as_u16();
-        let after = self.after(&answer);
-        Ok(Exchanged {
+
+        let status = response.head.status.as_u16();
+        let next_connection = self.next_connection(&response);
+        Ok(ResponseSummary {
             status,
             bytes: sent.unwrap_or(read),
-            after,
+            next_connection,
         })
     }
 
-    /// What a device does that takes a machine's word: it goes to the first of those that it is
-    /// told of, but not where it would be heard by others.
-    fn after(&self, answer: &Answer) -> After {
-        let told = answer
+    /// Follows the `ringfort-nodes` header as a device would. The lane moves to the first listed
+    /// node with the same kind of transport, so that it never goes from HTTPS to plain HTTP.
+    fn next_connection(&self, response: &Answer) -> NextConnection {
+        let suggested_urls = response
             .header("ringfort-nodes")
             .unwrap_or_default()
             .split(',');
-        let mut targets = told.filter_map(|url| Target::parse(url.trim()).ok());
-        let alike = |target: &Target| {
+        let mut targets = suggested_urls.filter_map(|url| Target::parse(url.trim()).ok());
+        let has_same_transport = |target: &Target| {
             std::mem::discriminant(target) == std::mem::discriminant(self.client.target())
         };
-        match targets.find(alike) {
-            Some(target) => After::Move(target),
-            None if self.work.reconnects || answer.header("connection") == Some("close") => {
-                After::Anew
+
+        match targets.find(has_same_transport) {
+            Some(target) => NextConnection::Move(target),
+            None if self.workload.reconnects || response.header("connection") == Some("close") => {
+                NextConnection::Reconnect
             }
-            None => After::Stay,
+            None => NextConnection::Reuse,
         }
     }
 }

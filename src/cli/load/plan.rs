@@ -1,8 +1,8 @@
-//! The schedule of a load run: when which device asks for what. Pure; the same seed gives the same
-//! schedule.
+//! The schedule of a load run: which device sends which request, and when. It does no I/O, and the
+//! same seed gives the same schedule.
 //!
-//! Arrivals are a Poisson process, because that is what many devices that know nothing of each
-//! other add up to. Devices are drawn evenly: each reports as often as the next.
+//! Arrivals are a Poisson process, which models many independent devices. Devices are drawn
+//! uniformly.
 
 use std::time::Duration;
 
@@ -21,67 +21,72 @@ pub enum Operation {
 /// One request of the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// When, since the run began.
+    /// When the request is due, measured from the start of the run.
     pub due: Duration,
     pub operation: Operation,
-    /// Which device, below the number of devices.
+    /// The device's number, which is below the number of devices.
     pub device: u64,
-    /// Any number: picks the value.
+    /// A random number that selects the value to write.
     pub draw: u64,
 }
 
-/// What a schedule is drawn from.
+/// The parameters of a schedule.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
+pub struct PlanOptions {
     /// Requests a second; 0 means that each is due when a connection is free (a closed loop).
     pub rate: u32,
-    /// How long requests fall due.
+    /// The time span within which requests are due.
     pub length: Duration,
-    /// Per cent of reads.
+    /// The percentage of requests that are reads.
     pub mix: u8,
-    /// Devices, at least one.
+    /// The number of devices, which is at least one.
     pub devices: u64,
-    /// Where randomness begins.
+    /// The seed of the random generator.
     pub seed: u64,
-    /// Each device writes once, in turn, instead of a draw.
-    pub is_in_turn: bool,
+    /// Whether each device writes once, in order, instead of being drawn at random.
+    pub is_sequential: bool,
 }
 
-/// The schedule, drawn as it is needed.
+/// A schedule that is generated lazily.
 #[derive(Debug)]
 pub struct Plan {
-    shape: Shape,
+    options: PlanOptions,
     random: Random,
     last: Duration,
-    /// Devices that have had their turn.
-    turns: u64,
+    /// In a sequential plan, the number of the device that writes next.
+    next_device: u64,
 }
 
 impl Plan {
-    /// The beginning of a schedule.
-    pub fn new(shape: Shape) -> Self {
+    pub fn new(options: PlanOptions) -> Self {
         Self {
-            shape,
-            random: Random(SplitMix64::seed_from_u64(shape.seed)),
+            options,
+            random: Random(SplitMix64::seed_from_u64(options.seed)),
             last: Duration::ZERO,
-            turns: 0,
+            next_device: 0,
         }
     }
 
-    /// The next request; `now` matters in a closed loop only. `None` where the schedule has ended.
+    /// Returns the next request, or `None` once the schedule has ended. Only a closed loop uses
+    /// `now`.
     pub fn next(&mut self, now: Duration) -> Option<Arrival> {
-        let due = if self.shape.rate == 0 {
+        let due = if self.options.rate == 0 {
             now
         } else {
             self.last + self.gap()
         };
         self.last = due;
-        if due >= self.shape.length {
+        if due >= self.options.length {
             return None;
         }
-        if self.shape.is_in_turn {
-            let device = Some(self.turns).filter(|device| *device < self.shape.devices)?;
-            self.turns += 1;
+
+        if self.options.is_sequential {
+            let device = self.next_device;
+            if device >= self.options.devices {
+                return None;
+            }
+
+            self.next_device += 1;
             return Some(Arrival {
                 due,
                 operation: Operation::Write,
@@ -89,12 +94,13 @@ impl Plan {
                 draw: self.random.0.next_u64(),
             });
         }
-        let operation = if self.random.below(100) < u64::from(self.shape.mix) {
+
+        let operation = if self.random.below(100) < u64::from(self.options.mix) {
             Operation::Read
         } else {
             Operation::Write
         };
-        let device = self.random.below(self.shape.devices);
+        let device = self.random.below(self.options.devices);
         Some(Arrival {
             due,
             operation,
@@ -103,15 +109,16 @@ impl Plan {
         })
     }
 
-    /// How many further requests fall due before `end`; the schedule ends with this.
+    /// Ends the schedule at `end`, and returns how many due requests were never taken.
     pub fn rest(&mut self, end: Duration) -> u64 {
-        self.shape.length = self.shape.length.min(end);
-        if self.shape.is_in_turn {
-            return self.shape.devices - self.turns;
+        self.options.length = self.options.length.min(end);
+        if self.options.is_sequential {
+            return self.options.devices - self.next_device;
         }
-        if self.shape.rate == 0 {
+        if self.options.rate == 0 {
             return 0;
         }
+
         let mut rest = 0;
         while self.next(end).is_some() {
             rest += 1;
@@ -119,9 +126,9 @@ impl Plan {
         rest
     }
 
-    /// Time between two arrivals: exponentially distributed, `1/rate` on average.
+    /// Draws the time between two arrivals, which is exponentially distributed with mean `1/rate`.
     fn gap(&mut self) -> Duration {
-        Duration::from_secs_f64(-self.random.fraction().ln() / f64::from(self.shape.rate))
+        Duration::from_secs_f64(-self.random.fraction().ln() / f64::from(self.options.rate))
     }
 }
 
@@ -129,14 +136,14 @@ impl Plan {
 struct Random(SplitMix64);
 
 impl Random {
-    /// A number below `bound`, evenly (Lemire 2019, without the last correction: 2⁻²⁴ at a
-    /// trillion).
+    /// Draws a uniform number below `bound` (Lemire 2019). It omits the rejection step, which
+    /// leaves a bias of 2⁻²⁴ for a bound of a trillion.
     fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.0.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
-    /// A number above 0, up to 1.
+    /// Draws a number above 0 and at most 1.
     fn fraction(&mut self) -> f64 {
         ((self.0.next_u64() >> 11) + 1) as f64 / (1_u64 << 53) as f64
     }

@@ -1,5 +1,5 @@
-//! What a load run measured: latencies of what was answered, counts of everything else. Nothing due
-//! is left out: it was answered, it failed, it is unanswered, or it was missed.
+//! The measurements of a load run: latencies of answered requests, and counts of all others. Every
+//! due request is counted as answered, failed, unanswered or missed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,30 +11,28 @@ use serde_json::{Value, json};
 use crate::load::plan::Operation;
 use crate::output::Failure;
 
-/// The largest latency a load run tells from larger ones: a request that was due an hour ago is
-/// late enough.
+/// The upper bound of the latency histogram. Any longer latency is recorded as one hour.
 const LOAD_LATENCY_MAX: Duration = Duration::from_secs(3600);
 
-/// The percentiles that are shown: where most are, and what a device meets once in a hundred and in
-/// a thousand times.
+/// The percentiles that are shown, with their names in the JSON output.
 const PERCENTILES: [(&str, f64); 4] =
     [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
 
 /// Of a thousand requests, how many may fail or be missed before the run counts as failed.
-const TROUBLED_PER_MILLE_MAX: u64 = 1;
+const UNSUCCESSFUL_PER_MILLE_MAX: u64 = 1;
 
-/// Why a request has no proper answer.
+/// Why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trouble {
+pub enum RequestError {
     /// The machine refused, with this status.
     Status(u16),
-    /// The connection broke before the whole answer was there.
+    /// The connection broke before the response was complete.
     Broken,
-    /// No answer within [`ringfort_base::limits::LOAD_ANSWER_TIMEOUT`].
+    /// No response arrived within [`ringfort_base::limits::LOAD_ANSWER_TIMEOUT`].
     TimedOut,
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "{status}"),
@@ -44,17 +42,17 @@ impl fmt::Display for Trouble {
     }
 }
 
-/// One kind of operation.
-struct Side {
-    /// Microseconds from due to the answer's last byte.
+/// The measurements of either reads or writes.
+struct OperationStats {
+    /// Microseconds from a request's due time to the last byte of its response.
     latencies: Histogram<u64>,
-    /// Reads of a key that has no value: answers, too.
+    /// The number of reads that found no value. They also count as answered.
     absent: u64,
     bytes: u64,
-    troubles: BTreeMap<Trouble, u64>,
+    errors: BTreeMap<RequestError, u64>,
 }
 
-impl Side {
+impl OperationStats {
     fn new() -> Result<Self, Failure> {
         let max = u64::try_from(LOAD_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
         let latencies = Histogram::new_with_bounds(1, max, 3).map_err(|error| {
@@ -67,12 +65,12 @@ impl Side {
             latencies,
             absent: 0,
             bytes: 0,
-            troubles: BTreeMap::new(),
+            errors: BTreeMap::new(),
         })
     }
 
     fn failed(&self) -> u64 {
-        self.troubles.values().sum()
+        self.errors.values().sum()
     }
 
     fn json(&self) -> Value {
@@ -85,8 +83,9 @@ impl Side {
                 );
             }
         }
-        let troubles: BTreeMap<String, u64> = self
-            .troubles
+
+        let errors: BTreeMap<String, u64> = self
+            .errors
             .iter()
             .map(|(why, count)| (why.to_string(), *count))
             .collect();
@@ -95,11 +94,12 @@ impl Side {
             .iter_recorded()
             .map(|step| [step.value_iterated_to(), step.count_since_last_iteration()])
             .collect();
+
         json!({
             "answered": self.latencies.len(),
             "absent": self.absent,
             "failed": self.failed(),
-            "errors": troubles,
+            "errors": errors,
             "bytes": self.bytes,
             "latency_us": latency,
             "histogram_us": histogram,
@@ -121,34 +121,34 @@ impl Side {
     }
 }
 
-/// A latency for people.
+/// Formats a latency as milliseconds with two decimals.
 pub fn milliseconds(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10)
 }
 
-/// Everything measured.
+/// All measurements of a load run.
 pub struct Tally {
-    reads: Side,
-    writes: Side,
+    reads: OperationStats,
+    writes: OperationStats,
     sent: u64,
-    /// Due within the run, but no connection was free to send it.
+    /// The number of requests that were due, but for which no connection was free.
     pub missed: u64,
-    /// How often a connection went to another machine because it was told to.
+    /// How often a response redirected a lane to another machine.
     pub moved: u64,
-    /// From the first request's due time to the end.
+    /// The duration of the run.
     pub elapsed: Duration,
-    /// Whether somebody ended it early.
+    /// Whether the run was ended early by Ctrl-C.
     pub interrupted: bool,
 }
 
 impl Tally {
-    /// Nothing yet.
+    /// Creates an empty tally.
     ///
     /// # Errors
-    /// None is known: the histogram's bounds are constants.
+    /// No failure is expected, because the histogram's bounds are constants.
     pub fn new() -> Result<Self, Failure> {
-        let reads = Side::new()?;
-        let writes = Side::new()?;
+        let reads = OperationStats::new()?;
+        let writes = OperationStats::new()?;
         Ok(Self {
             reads,
             writes,
@@ -160,52 +160,53 @@ impl Tally {
         })
     }
 
-    fn side(&mut self, operation: Operation) -> &mut Side {
+    fn stats(&mut self, operation: Operation) -> &mut OperationStats {
         match operation {
             Operation::Read => &mut self.reads,
             Operation::Write => &mut self.writes,
         }
     }
 
-    /// A request went out.
+    /// Records that a request was sent.
     pub fn sent(&mut self) {
         self.sent += 1;
     }
 
-    /// It was answered, this long after it was due.
+    /// Records a successful response. `latency` counts from the request's due time.
     pub fn answered(&mut self, operation: Operation, latency: Duration, bytes: usize) {
-        let side = self.side(operation);
-        side.latencies
+        let stats = self.stats(operation);
+        stats
+            .latencies
             .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
-        side.bytes += bytes as u64;
+        stats.bytes += bytes as u64;
     }
 
-    /// The answer before was that there is no value.
-    pub fn was_absent(&mut self, operation: Operation) {
-        self.side(operation).absent += 1;
+    /// Records that an answered request found no value.
+    pub fn record_absent(&mut self, operation: Operation) {
+        self.stats(operation).absent += 1;
     }
 
-    /// It has no proper answer.
-    pub fn failed(&mut self, operation: Operation, why: Trouble) {
-        *self.side(operation).troubles.entry(why).or_default() += 1;
+    /// Records a failed request.
+    pub fn failed(&mut self, operation: Operation, why: RequestError) {
+        *self.stats(operation).errors.entry(why).or_default() += 1;
     }
 
-    /// Answers so far.
+    /// Returns the number of successful responses so far.
     pub fn answers(&self) -> u64 {
         self.reads.latencies.len() + self.writes.latencies.len()
     }
 
-    /// Requests without a proper answer so far.
+    /// Returns the number of failed requests so far.
     pub fn failures(&self) -> u64 {
         self.reads.failed() + self.writes.failed()
     }
 
-    /// Sent, and neither answered nor failed when the run ended.
+    /// Returns the number of requests that are still in flight.
     fn unanswered(&self) -> u64 {
         self.sent.saturating_sub(self.answers() + self.failures())
     }
 
-    /// Answers a second.
+    /// Returns the successful responses per second.
     pub fn rate(&self) -> f64 {
         self.answers() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
@@ -213,22 +214,26 @@ impl Tally {
     /// A latency of reads and writes together, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> u64 {
         let mut both = self.reads.latencies.clone();
-        // Both have the same bounds.
+        // Adding cannot fail, because both histograms have the same bounds.
         let _fits = both.add(&self.writes.latencies);
         both.value_at_percentile(percentile)
     }
 
-    /// Whether all went well, nearly all, or too little.
+    /// Rates the run by its share of failed and missed requests.
     pub fn verdict(&self) -> Verdict {
-        let troubled = self.failures() + self.missed;
-        match self.sent + self.missed {
-            _ if troubled == 0 => Verdict::Good,
-            due if troubled * 1000 <= due * TROUBLED_PER_MILLE_MAX => Verdict::Marred,
-            _due => Verdict::Failed,
+        let unsuccessful = self.failures() + self.missed;
+        let due = self.sent + self.missed;
+
+        if unsuccessful == 0 {
+            Verdict::Good
+        } else if unsuccessful * 1000 <= due * UNSUCCESSFUL_PER_MILLE_MAX {
+            Verdict::Degraded
+        } else {
+            Verdict::Failed
         }
     }
 
-    /// For programs; docs/operation/load-testing.md explains the members.
+    /// Returns the result for `--json`. docs/operation/load-testing.md explains its fields.
     pub fn json(&self) -> Value {
         json!({
             "elapsed_s": self.elapsed.as_secs_f64(),
@@ -245,7 +250,7 @@ impl Tally {
         })
     }
 
-    /// For people: a table.
+    /// Returns the rows of the latency table.
     pub fn rows(&self) -> Vec<Vec<String>> {
         let head = [
             "", "ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED",
@@ -255,7 +260,7 @@ impl Tally {
         vec![head, self.reads.row("reads"), self.writes.row("writes")]
     }
 
-    /// For people: what the table does not say.
+    /// Returns the summary that is printed below the table.
     pub fn sentences(&self) -> Vec<String> {
         let mut sentences = vec![format!(
             "{} requests were due in {:.1} s: {} answered ({:.1}/s), {} failed, {} missed",
@@ -266,25 +271,28 @@ impl Tally {
             self.failures(),
             self.missed
         )];
-        for (name, side) in [("reads", &self.reads), ("writes", &self.writes)] {
-            let troubles: Vec<String> = side
-                .troubles
+
+        for (name, stats) in [("reads", &self.reads), ("writes", &self.writes)] {
+            let errors: Vec<String> = stats
+                .errors
                 .iter()
                 .map(|(why, count)| format!("{count} × {why}"))
                 .collect();
-            if !troubles.is_empty() {
+            if !errors.is_empty() {
                 sentences.push(format!(
                     "{name} that failed, by status: {}",
-                    troubles.join(", ")
+                    errors.join(", ")
                 ));
             }
         }
+
         let kib = |bytes: u64| bytes / 1024;
         sentences.push(format!(
             "{} KiB read, {} KiB written",
             kib(self.reads.bytes),
             kib(self.writes.bytes)
         ));
+
         if self.reads.absent > 0 {
             sentences.push(format!(
                 "{} reads found no value, because nothing was written there; --fill writes one for every device first",
@@ -316,11 +324,11 @@ impl Tally {
 /// How a run went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// All that was due was answered.
+    /// Every due request was answered.
     Good,
     /// Up to one in a thousand failed or was missed.
-    Marred,
-    /// More than that.
+    Degraded,
+    /// More than one request in a thousand failed or was missed.
     Failed,
 }
 

@@ -1,5 +1,5 @@
-//! Waits until an instant, to some ten microseconds: tokio's timers round up to a millisecond,
-//! which would be most of the latency measured.
+//! A timer that is precise to some tens of microseconds. Tokio's timers round up to a millisecond,
+//! which would dominate the measured latency.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,14 +15,14 @@ use tokio::io::unix::AsyncFd;
 
 use ringfort_base::time;
 
-/// A timer of the kernel.
+/// A kernel timer (`timerfd`).
 pub struct Timer(AsyncFd<OwnedFd>);
 
 impl Timer {
-    /// Makes one.
+    /// Creates a disarmed timer.
     ///
     /// # Errors
-    /// Where this process may have no more files.
+    /// Fails if the process has reached its limit of open files.
     pub fn new() -> io::Result<Self> {
         let timer = timerfd_create(
             TimerfdClockId::Monotonic,
@@ -35,18 +35,20 @@ impl Timer {
         AsyncFd::with_interest(timer, Interest::READABLE).map(Self)
     }
 
-    /// Returns at `due`, at once where that is over.
+    /// Waits until `due`. Returns at once if that time has passed.
     pub async fn until(&self, due: Instant) -> io::Result<()> {
         let left = due.saturating_duration_since(time::mono());
-        // Zero would disarm it.
+        // A duration of zero would disarm the timer.
         if left.is_zero() {
             return Ok(());
         }
+
         let once = Itimerspec {
             it_interval: timespec(Duration::ZERO),
             it_value: timespec(left),
         };
         timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+
         let expired = |timer: &OwnedFd| {
             let mut count = [0; 8];
             match rustix::io::read(timer, &mut count) {

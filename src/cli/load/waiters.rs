@@ -11,28 +11,29 @@ use futures_util::stream::FuturesUnordered;
 use hyper::Method;
 use serde::Serialize;
 
-use super::lanes::Work;
+use super::lanes::Workload;
 use crate::client::Client;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 
-/// Before a device tries again, and up to as much more.
+/// The shortest pause before a device retries. Each device adds up to as much again, so that
+/// retries are spread out.
 const PAUSE_MS: u64 = 1000;
 
 pub struct Waiters<'a> {
     client: &'a Client,
-    work: &'a Work,
+    workload: &'a Workload,
     began: Instant,
-    counts: Cell<Waited>,
+    counts: Cell<WaiterStats>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Waited {
+pub struct WaiterStats {
     devices: usize,
-    /// Those whose first read was answered.
+    /// The number of devices whose first read was answered.
     served: usize,
-    /// When the last of them was.
+    /// The seconds until the last of those first reads was answered.
     served_after_s: f64,
     /// Long polls that were answered, with a change or at their end.
     answered: u64,
@@ -41,10 +42,10 @@ pub struct Waited {
 }
 
 impl<'a> Waiters<'a> {
-    pub fn new(client: &'a Client, work: &'a Work) -> Self {
+    pub fn new(client: &'a Client, workload: &'a Workload) -> Self {
         Self {
             client,
-            work,
+            workload,
             began: time::mono(),
             counts: Cell::default(),
         }
@@ -59,8 +60,8 @@ impl<'a> Waiters<'a> {
         std::future::pending().await
     }
 
-    pub fn report(&self, devices: usize) -> Waited {
-        Waited {
+    pub fn report(&self, devices: usize) -> WaiterStats {
+        WaiterStats {
             devices,
             ..self.counts.get()
         }
@@ -69,24 +70,25 @@ impl<'a> Waiters<'a> {
     async fn device(&self, device: u64) {
         let mut is_served = false;
         loop {
-            let _any_failure = self.converse(device, &mut is_served).await;
-            self.counts.update(|it| Waited {
-                retries: it.retries + 1,
-                ..it
+            let _any_failure = self.poll_until_refused(device, &mut is_served).await;
+            self.counts.update(|stats| WaiterStats {
+                retries: stats.retries + 1,
+                ..stats
             });
             tokio::time::sleep(Duration::from_millis(PAUSE_MS + device % PAUSE_MS)).await;
         }
     }
 
-    /// Returns when the machine refuses, or has no room for a waiter.
-    async fn converse(&self, device: u64, is_served: &mut bool) -> Done {
+    /// Reads the device's key, and then long-polls it. Returns when the machine refuses a request,
+    /// or has no room for another waiter.
+    async fn poll_until_refused(&self, device: u64, is_served: &mut bool) -> Done {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";
         let mut etag = None::<String>;
         loop {
             let condition = etag.as_deref().map(|etag| ("if-none-match", etag));
-            let mut answer = self
-                .work
+            let mut response = self
+                .workload
                 .send(
                     &mut connection,
                     Method::GET,
@@ -95,31 +97,34 @@ impl<'a> Waiters<'a> {
                     Bytes::new(),
                 )
                 .await?;
-            while answer.piece().await?.is_some() {}
-            if ![200, 304, 404].contains(&answer.head.status.as_u16())
-                || answer.header("retry-after").is_some()
+            while response.piece().await?.is_some() {}
+
+            if ![200, 304, 404].contains(&response.head.status.as_u16())
+                || response.header("retry-after").is_some()
             {
                 return Ok(());
             }
+
             if !std::mem::replace(is_served, true) {
-                self.counts.update(|it| Waited {
-                    served: it.served + 1,
+                self.counts.update(|stats| WaiterStats {
+                    served: stats.served + 1,
                     served_after_s: self.began.elapsed().as_secs_f64(),
-                    ..it
+                    ..stats
                 });
             } else if !query.is_empty() {
-                self.counts.update(|it| Waited {
-                    answered: it.answered + 1,
-                    ..it
+                self.counts.update(|stats| WaiterStats {
+                    answered: stats.answered + 1,
+                    ..stats
                 });
             }
-            (query, etag) = ("?wait=60s", answer.header("etag").map(str::to_owned));
+
+            (query, etag) = ("?wait=60s", response.header("etag").map(str::to_owned));
         }
     }
 }
 
-impl Waited {
-    pub fn judge(&self) -> Done {
+impl WaiterStats {
+    pub fn check_all_served(&self) -> Done {
         let unserved = self.devices - self.served;
         if unserved == 0 {
             Ok(())
@@ -132,7 +137,7 @@ impl Waited {
     }
 }
 
-impl fmt::Display for Waited {
+impl fmt::Display for WaiterStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             devices,

@@ -24,7 +24,7 @@ pub(super) fn lines(text: impl Display) -> String {
     shown
 }
 
-/// The same for stored bytes, which need not be UTF-8.
+/// Escapes stored bytes as [`lines`] does. They need not be UTF-8.
 pub(super) fn bytes(bytes: &[u8]) -> String {
     lines(text::from_bytes(bytes).replace("\r\n", "\n"))
 }

@@ -96,9 +96,10 @@ impl StopSignals {
         let ignored = status
             .lines()
             .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let hangup = ignored
-            .filter(|mask| mask & 1 == 0)
-            .map(|_| SignalKind::hangup());
+        let hangup = match ignored {
+            Some(mask) if mask & 1 == 0 => Some(SignalKind::hangup()),
+            Some(_) | None => None,
+        };
 
         let kinds = [
             SignalKind::terminate(),
@@ -257,6 +258,7 @@ async fn wait_for_exit(
     } else {
         Disposition::Retry
     };
+
     if status.success() {
         Ok(())
     } else {
@@ -334,6 +336,7 @@ impl Worker<'_> {
         } else {
             OPERATION_BUDGET
         };
+
         loop {
             let began = Instant::now();
             let send = async {
@@ -341,14 +344,14 @@ impl Worker<'_> {
                     .send(Method::POST, &path, &[], full_body(document.to_string()))
                     .await?;
                 let is_accepted = response.head.status == StatusCode::NO_CONTENT;
-                response.bytes().await.and_then(|_| {
-                    if is_accepted {
-                        Ok(began)
-                    } else {
-                        Err(no_response_error())
-                    }
-                })
+                response.bytes().await?;
+                if is_accepted {
+                    Ok(began)
+                } else {
+                    Err(no_response_error())
+                }
             };
+
             match timeout_at(deadline.min(began + limit), Box::pin(send))
                 .await
                 .unwrap_or_else(|_elapsed| Err(no_response_error()))
@@ -386,6 +389,7 @@ impl Worker<'_> {
                 .ok_or_else(no_response_error)?;
             Ok(Some((job, sent)))
         };
+
         timeout(OPERATION_BUDGET, Box::pin(send))
             .await
             .unwrap_or_else(|_elapsed| Err(no_response_error()))
@@ -571,15 +575,18 @@ impl Worker<'_> {
 
         let is_in_time = !start_within().is_zero() && !left.is_zero();
         let is_stopping = stop_signals.has_received_one();
-        let child = (is_in_time && !is_stopping)
-            .then(|| self.spawn_command(job))
-            .transpose();
+        let child = if is_in_time && !is_stopping {
+            self.spawn_command(job).map(Some)
+        } else {
+            Ok(None)
+        };
         let mut child = child.map_err(|error| {
             Failure::io(
                 "starting the command, or the program in its `#!` line",
                 &error,
             )
         });
+
         let outcome = match &mut child {
             Ok(Some(child)) => {
                 self.supervise(child, &receipt, left, input, stop_signals)
@@ -604,6 +611,7 @@ impl Worker<'_> {
             reported = self.report_outcome(job, receipt, outcome, next) => reported,
             () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
+
         let taken = reported.unwrap_or_else(|failure| {
             self.log(&format!(
                 "job {} may run again, because its report failed: {}",

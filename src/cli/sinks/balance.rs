@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::ids::IdFile;
-use super::{Named, events};
+use super::{SinkName, events};
 use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Done, Failure, read};
@@ -27,7 +27,7 @@ const KEPT_MS: u64 = 62 * 86_400_000;
 #[derive(Args, Debug)]
 pub struct BalanceArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours back;
     /// with --have, 62 days]
     #[arg(long, value_name = "TIME")]
@@ -49,38 +49,50 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
     } = arguments;
     let file = have.as_deref().map(IdFile::read).transpose()?;
     let have = file.as_ref().map(IdFile::ids).transpose()?;
+
     let oldest = have
         .is_some()
         .then(|| (WallTime::now() - Duration::from_millis(KEPT_MS)).rfc3339());
-    let ends = [
+    let bounds = [
         ("from", from.as_deref().or(oldest.as_deref())),
         ("to", to.as_deref()),
     ];
-    let ends = ends
+    let bounds = bounds
         .into_iter()
         .filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
-    let answer = client
+
+    let response = client
         .ask(
             Method::GET,
-            &sink.path(&format!("/balance?{}", ends.collect::<Vec<_>>().join("&"))),
+            &sink.path(&format!(
+                "/balance?{}",
+                bounds.collect::<Vec<_>>().join("&")
+            )),
         )
         .await?;
+
     if let Some(have) = have {
         return compare(
             client,
             sink,
-            &read::<SinkBalance>(&answer)?.hours,
+            &read::<SinkBalance>(&response)?.hours,
             &have,
             as_json,
         )
         .await;
     }
-    let row = |it: HourView| {
-        let [changes, delivered, waiting, parked, dropped] =
-            [it.changes, it.delivered, it.waiting, it.parked, it.dropped]
-                .map(|count| count.to_string());
+
+    let row = |hour: HourView| {
+        let [changes, delivered, waiting, parked, dropped] = [
+            hour.changes,
+            hour.delivered,
+            hour.waiting,
+            hour.parked,
+            hour.dropped,
+        ]
+        .map(|count| count.to_string());
         [
-            it.hour, changes, delivered, waiting, parked, dropped, it.sum,
+            hour.hour, changes, delivered, waiting, parked, dropped, hour.sum,
         ]
     };
     let head = [
@@ -92,29 +104,30 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         "DROPPED",
         "SUM",
     ];
-    output::answer(&answer, as_json, |SinkBalance { hours }| {
+    output::answer(&response, as_json, |SinkBalance { hours }| {
         print_table(hours, head, row, "there are no changes in these hours")
     })
 }
 
-/// Only the missing ids go to standard output, so that `resend --ids` can read it.
+/// Compares the delivered events with the receiver's ids. Only the missing ids go to standard
+/// output, so that `resend --ids` can read it.
 async fn compare(
     client: &Client,
-    sink: &Named,
+    sink: &SinkName,
     hours: &[HourView],
-    have: &BTreeSet<&str>,
+    received_ids: &BTreeSet<&str>,
     as_json: bool,
 ) -> Done {
     let mut missing = Vec::new();
     for hour in hours {
-        let of_hour = have
+        let of_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));
         let (count, sum) = of_hour.fold((0, 0), |(count, sum), id| {
             (count + 1, sum + entry::weight(id))
         });
         if count != hour.delivered || sum.to_string() != hour.sum {
-            let lacking = missing_in(client, sink, &hour.hour, have).await?;
+            let lacking = missing_in(client, sink, &hour.hour, received_ids).await?;
             let HourView {
                 hour, delivered, ..
             } = hour;
@@ -125,11 +138,13 @@ async fn compare(
             missing.extend(lacking);
         }
     }
+
     if as_json {
         output::json(&json!({ "hours": hours, "missing": missing }));
     } else {
         missing.iter().for_each(output::line);
     }
+
     let total = |count: fn(&HourView) -> u64| hours.iter().map(count).sum::<u64>();
     let waiting = total(|it| it.waiting);
     let parked = total(|it| it.parked);
@@ -138,10 +153,12 @@ async fn compare(
     output::note(format_args!(
         "{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"
     ));
+
     if missing.is_empty() {
         output::note("the receiver has every delivered event");
         return Ok(());
     }
+
     let lacks = events(missing.len() as u64);
     let message = format!(
         "the receiver lacks {lacks}; `ringfort sink resend {} --ids FILE` takes this list",
@@ -152,9 +169,9 @@ async fn compare(
 
 async fn missing_in(
     client: &Client,
-    sink: &Named,
+    sink: &SinkName,
     hour: &str,
-    have: &BTreeSet<&str>,
+    received_ids: &BTreeSet<&str>,
 ) -> Result<Vec<String>, Failure> {
     let mut missing = Vec::new();
     let mut after = String::new();
@@ -167,8 +184,9 @@ async fn missing_in(
         missing.extend(
             page.ids
                 .into_iter()
-                .filter(|id| !have.contains(id.as_str())),
+                .filter(|id| !received_ids.contains(id.as_str())),
         );
+
         let Some(next) = page.next else {
             return Ok(missing);
         };

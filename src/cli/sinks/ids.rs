@@ -9,7 +9,7 @@ use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
 use ringfort_base::exit::Exit;
 use ringfort_proto::change_log::entry;
 
-/// Some 25 million ids.
+/// This limit allows about 25 million ids.
 const FILE_BYTES_MAX: usize = 1 << 30;
 /// An id begins with its hour: `2026-12-01T14`.
 const HOUR_BYTES: usize = 13;
@@ -32,34 +32,38 @@ impl IdFile {
                 GunzipError::Damaged(error) => Failure::io(&name, &error),
             })?;
         }
+
         Ok(Self {
             name,
             text: decode(bytes),
         })
     }
 
-    /// A header, its rule and a footer in brackets are skipped. Any other line must be an id, or a
-    /// file with several columns would look as if all ids were missing.
+    /// Returns the ids in the file. A header, its underline and a footer in parentheses are
+    /// skipped. Any other line must be an id, because a file with several columns would otherwise
+    /// look as if all ids were missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
         let lines = self.text.lines().map(|line| {
             line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
         });
+
         let mut ids = BTreeSet::new();
-        for (nth, (at, line)) in lines
+        for (nth, (line_index, line)) in lines
             .enumerate()
             .filter(|(_, line)| !line.is_empty())
             .enumerate()
         {
             let is_header = nth == 0 && line.starts_with(char::is_alphabetic);
-            let is_frame = line.chars().all(|c| c == '-' || c == '─')
+            let is_decoration = line.chars().all(|c| c == '-' || c == '─')
                 || (line.starts_with('(') && line.ends_with(')'));
+
             if is_id(line) {
                 ids.insert(line);
-            } else if !is_header && !is_frame {
+            } else if !is_header && !is_decoration {
                 let message = format!(
                     "{}: line {} is no event id; write one id in each line",
                     self.name,
-                    at + 1
+                    line_index + 1
                 );
                 return Err(Failure::new(Exit::BadData, message));
             }

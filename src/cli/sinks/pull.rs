@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Named, events};
+use super::{SinkName, events};
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
@@ -24,16 +24,16 @@ use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
 
-/// Longer than any wait that a request asks for.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// This timeout exceeds the longest wait that a request asks for.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a pull without `--follow` waits for a machine that went away.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct PullArguments {
     #[command(flatten)]
-    sink: Named,
+    sink: SinkName,
     /// The directory for the files; several processes may share it
     #[arg(long, value_name = "DIRECTORY")]
     into: PathBuf,
@@ -42,34 +42,39 @@ pub struct PullArguments {
     follow: bool,
 }
 
-/// The path of a request behind that of the sink.
-type Rest<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
+/// Builds the part of a request's path that follows the sink's path, for the current batch size.
+type PathSuffix<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 
 struct Consumer<'a> {
     client: &'a Client,
     arguments: &'a PullArguments,
-    /// Before the first answer, silence more likely means a wrong address than a restart.
-    was_answered: bool,
-    /// Batches shrink when an answer breaks off on its way.
-    pace: BatchSizer,
+    /// Whether the machine has ever responded. Until then, a failure more likely means a wrong
+    /// address than a restart.
+    has_responded: bool,
+    /// Shrinks the batches when a response breaks off.
+    batch_sizer: BatchSizer,
 }
 
 pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bool) -> Done {
     let PullArguments { sink, into, follow } = arguments;
     let failed = |error: io::Error| Failure::io(into.display(), &error);
     make_directory(into).map_err(failed)?;
+
     let mut consumer = Consumer {
         client,
         arguments,
-        was_answered: false,
-        pace: BatchSizer::FULL,
+        has_responded: false,
+        batch_sizer: BatchSizer::FULL,
     };
+
     let mut written = 0;
     let mut files = 0_u64;
     let mut wait = "0s";
     loop {
         let began = time::mono();
-        let next = |pace: BatchSizer| format!("/next?wait={wait}&limit={}", pace.entries_max());
+        let next = |batch_sizer: BatchSizer| {
+            format!("/next?wait={wait}&limit={}", batch_sizer.entries_max())
+        };
         let BatchView { batch, events } = consumer.read(Method::POST, &next).await?;
         if let Some(batch) = batch {
             let lines: String = events
@@ -77,7 +82,7 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
                 .flat_map(|event| [event.get(), "\n"])
                 .collect();
             if wait == "0s" {
-                consumer.pace.succeeded(
+                consumer.batch_sizer.succeeded(
                     Load {
                         entries: events.len(),
                         bytes: lines.len(),
@@ -85,11 +90,13 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
                     time::millis(began.elapsed()),
                 );
             }
+
             write_durably(into, &sink.name, &lines).map_err(failed)?;
             consumer.confirm(&batch).await?;
             (written, files, wait) = (written + events.len() as u64, files + 1, "0s");
             continue;
         }
+
         if !follow && consumer.is_empty().await? {
             break;
         }
@@ -99,6 +106,7 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         }
         wait = if *follow { "30s" } else { "1s" };
     }
+
     if as_json {
         output::json(&json!({ "events": written, "files": files }));
     } else {
@@ -112,11 +120,12 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
 }
 
 impl Consumer<'_> {
-    /// An empty batch does not prove it: a copy may be running, or another consumer may hold events
-    /// and then die.
+    /// Whether the sink has no events left. An empty batch does not prove that: a copy may be
+    /// running, or another consumer may hold events and then die.
     async fn is_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
+
         if sink.paused && !is_empty {
             let message = format!(
                 "sink {0} is paused; `ringfort sink resume {0}` ends that",
@@ -124,6 +133,7 @@ impl Consumer<'_> {
             );
             return Err(Failure::new(Exit::TryAgain, message));
         }
+
         if is_empty && sink.parked > 0 {
             output::note(format_args!(
                 "{} parked; see `ringfort sink parked {}`",
@@ -154,10 +164,10 @@ impl Consumer<'_> {
     async fn read<T: DeserializeOwned>(
         &mut self,
         method: Method,
-        rest: Rest<'_>,
+        suffix: PathSuffix<'_>,
     ) -> Result<T, Failure> {
         let bytes = self
-            .request(method, rest, "")
+            .request(method, suffix, "")
             .await
             .map_err(|(_, failure)| failure)?;
         serde_json::from_slice(&bytes).map_err(|error| {
@@ -172,63 +182,72 @@ impl Consumer<'_> {
     async fn request(
         &mut self,
         method: Method,
-        rest: Rest<'_>,
+        suffix: PathSuffix<'_>,
         body: &str,
     ) -> Result<Vec<u8>, (Option<StatusCode>, Failure)> {
         let began = time::mono();
-        let mut was_told = false;
+        let mut has_warned = false;
         loop {
-            let path = self.arguments.sink.path(&rest(self.pace));
+            let path = self.arguments.sink.path(&suffix(self.batch_sizer));
             let mut status = None;
-            // Only silence has a limit. On a slow line the whole answer may take any time.
-            let silent = |_elapsed| {
+            // The timeout applies to each read, because on a slow link the whole response may take
+            // any time.
+            let timeout_failure = |_elapsed| {
                 Failure::new(
                     Exit::Unavailable,
                     format!("{} does not answer", self.client.target()),
                 )
             };
-            let once = async {
+
+            let attempt = async {
                 let headers = [("content-type", "application/json")];
                 let sent =
                     self.client
                         .send(method.clone(), &path, &headers, full_body(body.to_owned()));
-                let mut answer = timeout(ANSWER_TIMEOUT, sent).await.map_err(silent)??;
-                status = Some(answer.head.status);
-                if !answer.head.status.is_success() {
-                    return timeout(ANSWER_TIMEOUT, answer.bytes())
-                        .await
-                        .map_err(silent)?;
-                }
-                let mut bytes = Vec::new();
-                while let Some(piece) = timeout(ANSWER_TIMEOUT, answer.piece())
+                let mut response = timeout(RESPONSE_TIMEOUT, sent)
                     .await
-                    .map_err(silent)??
+                    .map_err(timeout_failure)??;
+                status = Some(response.head.status);
+                if !response.head.status.is_success() {
+                    return timeout(RESPONSE_TIMEOUT, response.bytes())
+                        .await
+                        .map_err(timeout_failure)?;
+                }
+
+                let mut bytes = Vec::new();
+                while let Some(piece) = timeout(RESPONSE_TIMEOUT, response.piece())
+                    .await
+                    .map_err(timeout_failure)??
                 {
                     bytes.extend_from_slice(&piece);
                 }
                 Ok(bytes)
             };
-            let result = once.await;
+
+            let result = attempt.await;
             if result.is_err() && status.is_some_and(|status| status.is_success()) {
-                self.pace.failed(
+                self.batch_sizer.failed(
                     Load {
-                        entries: self.pace.entries_max(),
+                        entries: self.batch_sizer.entries_max(),
                         bytes: 0,
                     },
                     0,
                 );
             }
-            self.was_answered |= status.is_some();
+            self.has_responded |= status.is_some();
+
             let Err(failure) = result else {
                 return result.map_err(|failure| (status, failure));
             };
-            let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);
-            let is_patient =
-                self.arguments.follow || (self.was_answered && time::mono() - began < TIMEOUT);
-            if !may_pass || !is_patient {
+            let is_temporary =
+                matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);
+            let may_retry = self.arguments.follow
+                || (self.has_responded && time::mono() - began < RETRY_TIMEOUT);
+            if !is_temporary || !may_retry {
                 return Err((status, failure));
             }
-            if !std::mem::replace(&mut was_told, true) {
+
+            if !std::mem::replace(&mut has_warned, true) {
                 output::note(format_args!("{}; trying again", failure.message));
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -236,7 +255,8 @@ impl Consumer<'_> {
     }
 }
 
-/// A file is durable only if the entries of its new directories are too.
+/// Creates the directory and syncs the parent of each new one, because a file is durable only if
+/// the entries of its directories are too.
 fn make_directory(directory: &Path) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
     let new = directory
@@ -251,12 +271,13 @@ fn make_directory(directory: &Path) -> io::Result<()> {
         .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Readers of `*.ndjson` never see half a file. The random part keeps the names of several
-/// processes apart.
+/// Writes through a temporary file, so that readers of `*.ndjson` never see a partial one. The
+/// random part of the name keeps concurrent processes apart.
 fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
     let now = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
     let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);
     let temporary = directory.join(format!(".{name}.tmp"));
+
     let mut file = File::create_new(&temporary)?;
     let written = file
         .write_all(lines.as_bytes())
@@ -266,5 +287,6 @@ fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
         .inspect_err(|_| {
             let _best_effort = fs::remove_file(&temporary);
         })?;
+
     File::open(directory)?.sync_all()
 }

@@ -4,7 +4,7 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 
 use crate::output::Failure;
-use crate::transfer::{FileFormat, ImportArguments, by_name};
+use crate::transfer::{FileFormat, ImportArguments, format_by_extension};
 use ringfort_base::exit::Exit;
 use ringfort_base::{compressed, user_file};
 use ringfort_transfer::import::rows::Format;
@@ -15,18 +15,17 @@ const SAMPLE_BYTES: u64 = 4096;
 
 pub struct Source {
     pub(crate) reader: Box<dyn Read + Send>,
-    /// None for a pipe.
+    /// The size in bytes, or `None` for a pipe.
     pub(crate) len: Option<u64>,
 }
 
 impl Source {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let file = user_file::open(path).map_err(|error| Failure::io(path.display(), &error))?;
-        let len = file
-            .metadata()
-            .ok()
-            .filter(|_| !user_file::is_stream(path))
-            .map(|about| about.len());
+        let len = match file.metadata() {
+            Ok(metadata) if !user_file::is_stream(path) => Some(metadata.len()),
+            Ok(_) | Err(_) => None,
+        };
         Ok(Self {
             reader: Box::new(file),
             len,
@@ -45,6 +44,7 @@ impl ImportFile {
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = Source::open(&arguments.file)?;
+
         // An empty NDJSON file has no rows, as the export of an empty bucket does. An empty JSON
         // file is broken.
         if source.len == Some(0)
@@ -58,9 +58,10 @@ impl ImportFile {
             ));
         }
 
-        if let Some(format) = arguments.format.or_else(|| by_name(path)) {
+        if let Some(format) = arguments.format.or_else(|| format_by_extension(path)) {
             return Ok(Self { source, format });
         }
+
         let mut sample = Vec::new();
         let read = source
             .reader
@@ -68,6 +69,7 @@ impl ImportFile {
             .take(SAMPLE_BYTES)
             .read_to_end(&mut sample);
         read.map_err(|error| Failure::io(path.display(), &error))?;
+
         let format = Format::from_content(&sample).map(FileFormat::from);
         let format = format
             .map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
@@ -81,6 +83,7 @@ impl ImportFile {
                 format!("{}: {advice}", path.display()),
             ));
         }
+
         source.reader = Box::new(Cursor::new(sample).chain(source.reader));
         Ok(Self { source, format })
     }

@@ -1,26 +1,26 @@
-//! The schedule is what it is said to be.
+//! Tests that the schedule has the documented distribution.
 
 use std::time::Duration;
 
-use super::{Arrival, Operation, Plan, Shape};
+use super::{Arrival, Operation, Plan, PlanOptions};
 
-const SHAPE: Shape = Shape {
+const OPTIONS: PlanOptions = PlanOptions {
     rate: 10_000,
     length: Duration::from_secs(20),
     mix: 95,
     devices: 1_000_000,
     seed: 7,
-    is_in_turn: false,
+    is_sequential: false,
 };
 
-fn all(shape: Shape) -> Vec<Arrival> {
-    let mut plan = Plan::new(shape);
+fn all(options: PlanOptions) -> Vec<Arrival> {
+    let mut plan = Plan::new(options);
     std::iter::from_fn(|| plan.next(Duration::ZERO)).collect()
 }
 
 #[test]
-fn arrivals_are_a_poisson_process_of_the_asked_rate() {
-    let arrivals = all(SHAPE);
+fn arrivals_are_a_poisson_process_of_the_configured_rate() {
+    let arrivals = all(OPTIONS);
     // 200,000 expected; five standard deviations are 2,236.
     assert!(
         (197_764..202_236).contains(&arrivals.len()),
@@ -28,7 +28,7 @@ fn arrivals_are_a_poisson_process_of_the_asked_rate() {
         arrivals.len()
     );
     assert!(arrivals.is_sorted_by_key(|arrival| arrival.due));
-    assert!(arrivals.iter().all(|arrival| arrival.due < SHAPE.length));
+    assert!(arrivals.iter().all(|arrival| arrival.due < OPTIONS.length));
     // In a Poisson process the variance of counts equals their mean, here 10 a millisecond.
     let mut counts = vec![0.0_f64; 20_000];
     arrivals
@@ -48,8 +48,8 @@ fn arrivals_are_a_poisson_process_of_the_asked_rate() {
 }
 
 #[test]
-fn operations_and_devices_are_drawn_as_asked() {
-    let arrivals = all(SHAPE);
+fn operations_and_devices_are_drawn_as_configured() {
+    let arrivals = all(OPTIONS);
     let reads = arrivals
         .iter()
         .filter(|arrival| arrival.operation == Operation::Read)
@@ -59,17 +59,17 @@ fn operations_and_devices_are_drawn_as_asked() {
     assert!(
         arrivals
             .iter()
-            .all(|arrival| arrival.device < SHAPE.devices)
+            .all(|arrival| arrival.device < OPTIONS.devices)
     );
     let low = arrivals
         .iter()
-        .filter(|arrival| arrival.device < SHAPE.devices / 4)
+        .filter(|arrival| arrival.device < OPTIONS.devices / 4)
         .count();
     let share = low as f64 / arrivals.len() as f64;
     assert!((0.245..0.255).contains(&share), "{share}");
     for (mix, operation) in [(0, Operation::Write), (100, Operation::Read)] {
         assert!(
-            all(Shape { mix, ..SHAPE })
+            all(PlanOptions { mix, ..OPTIONS })
                 .iter()
                 .all(|arrival| arrival.operation == operation),
             "{mix}"
@@ -79,34 +79,34 @@ fn operations_and_devices_are_drawn_as_asked() {
 
 #[test]
 fn a_seed_is_a_schedule() {
-    assert_eq!(all(SHAPE), all(SHAPE));
-    assert_ne!(all(SHAPE), all(Shape { seed: 8, ..SHAPE }));
+    assert_eq!(all(OPTIONS), all(OPTIONS));
+    assert_ne!(all(OPTIONS), all(PlanOptions { seed: 8, ..OPTIONS }));
 }
 
 #[test]
 fn what_was_not_taken_is_counted() {
-    let mut plan = Plan::new(SHAPE);
+    let mut plan = Plan::new(OPTIONS);
     let taken = std::iter::from_fn(|| plan.next(Duration::ZERO))
         .take(1000)
         .count();
-    let total = all(SHAPE).len();
-    assert_eq!(taken as u64 + plan.rest(SHAPE.length), total as u64);
+    let total = all(OPTIONS).len();
+    assert_eq!(taken as u64 + plan.rest(OPTIONS.length), total as u64);
     assert_eq!(plan.next(Duration::ZERO), None, "the schedule has ended");
-    let mut early = Plan::new(SHAPE);
-    let half = all(SHAPE)
+    let mut early = Plan::new(OPTIONS);
+    let half = all(OPTIONS)
         .iter()
-        .filter(|arrival| arrival.due < SHAPE.length / 2)
+        .filter(|arrival| arrival.due < OPTIONS.length / 2)
         .count();
-    assert_eq!(early.rest(SHAPE.length / 2), half as u64);
+    assert_eq!(early.rest(OPTIONS.length / 2), half as u64);
 }
 
 #[test]
-fn a_closed_loop_is_due_when_it_is_asked() {
-    let mut plan = Plan::new(Shape { rate: 0, ..SHAPE });
+fn a_closed_loop_request_is_due_when_it_is_taken() {
+    let mut plan = Plan::new(PlanOptions { rate: 0, ..OPTIONS });
     assert_eq!(
         plan.next(Duration::from_secs(3)).unwrap().due,
         Duration::from_secs(3)
     );
-    assert_eq!(plan.next(SHAPE.length), None);
-    assert_eq!(plan.rest(SHAPE.length), 0);
+    assert_eq!(plan.next(OPTIONS.length), None);
+    assert_eq!(plan.rest(OPTIONS.length), 0);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Tally, Trouble, Verdict};
+use super::{RequestError, Tally, Verdict};
 use crate::load::plan::Operation;
 
 fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
@@ -13,7 +13,7 @@ fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
     }
     for _ in 0..failed {
         tally.sent();
-        tally.failed(Operation::Write, Trouble::Status(503));
+        tally.failed(Operation::Write, RequestError::Status(503));
     }
     tally.missed = missed;
     tally
@@ -22,8 +22,8 @@ fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
 #[test]
 fn one_in_a_thousand_warns_and_more_fails() {
     assert_eq!(tally(1000, 0, 0).verdict(), Verdict::Good);
-    assert_eq!(tally(999, 1, 0).verdict(), Verdict::Marred);
-    assert_eq!(tally(999, 0, 1).verdict(), Verdict::Marred);
+    assert_eq!(tally(999, 1, 0).verdict(), Verdict::Degraded);
+    assert_eq!(tally(999, 0, 1).verdict(), Verdict::Degraded);
     assert_eq!(tally(998, 1, 1).verdict(), Verdict::Failed);
     assert_eq!(tally(0, 1, 0).verdict(), Verdict::Failed);
 }
