@@ -79,13 +79,15 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// The activity of a route. `None` for the console, and for requests that manage the cluster.
+    /// Returns the activity of a route, or `None` for the console and for requests that manage the
+    /// cluster.
     pub(super) fn for_route(method: &str, path: &str, need: Need) -> Option<Self> {
         let is_for_data = matches!(
             need,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // Following the log polls it, and says nothing about what devices get.
+        // A client that follows the log polls this route, which shows nothing about what devices
+        // get.
         if path == "/v1/app/logs" {
             return None;
         }

@@ -29,33 +29,38 @@ use ringfort_runtime::error::NodeError;
 
 pub mod download;
 
-/// What a request holds until its response is ready.
-pub struct Held {
+/// The permits that a request holds until its response is ready.
+pub struct RequestPermits {
     _slot: Option<Slot>,
     /// Receives the slot at the end of the body, which may be after this struct is dropped.
-    shelf: Option<Shelf>,
-    _open: Option<Part>,
-    in_line: Duration,
+    slot_cell: Option<SlotCell>,
+    _request_usage: Option<Part>,
+    slot_wait: Duration,
 }
 
-/// Holds the slot once the body has arrived, with the body's part of a share and the [`Waits`].
-type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>, Waits)>>>;
+/// Holds the slot once the body has arrived, together with the body's usage of a share and the
+/// [`WaitTimes`].
+type SlotCell = Arc<Mutex<Option<(Slot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// How long a request has waited for its slot, and for its body. The clock is read only if it did
-/// wait.
-type Waits = (Duration, Duration);
+/// The times that a request has waited for its slot and for its body. The clock is read only if the
+/// request did wait.
+type WaitTimes = (Duration, Duration);
 
-impl Held {
-    pub(super) fn release(mut self) -> Waits {
-        let arrived = self.shelf.take().and_then(|shelf| shelf.lock().take());
-        arrived.map_or((self.in_line, Duration::ZERO), |(.., waits)| waits)
+impl RequestPermits {
+    /// Releases the permits, and returns how long the request has waited.
+    pub(super) fn release(mut self) -> WaitTimes {
+        let arrived = self
+            .slot_cell
+            .take()
+            .and_then(|slot_cell| slot_cell.lock().take());
+        arrived.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
     }
 }
 
-impl Drop for Held {
+impl Drop for RequestPermits {
     fn drop(&mut self) {
-        if let Some(shelf) = &self.shelf {
-            drop(shelf.lock().take());
+        if let Some(slot_cell) = &self.slot_cell {
+            drop(slot_cell.lock().take());
         }
     }
 }
@@ -66,88 +71,105 @@ pub async fn take_slot(
     node: &Node,
     route: &Route,
     request: &mut Request,
-) -> Result<Held, NodeError> {
+) -> Result<RequestPermits, NodeError> {
     let share = request
         .extensions()
         .get()
         .and_then(|caller: &Caller| caller.share.clone());
-    let open = share
+    let request_usage = share
         .as_ref()
         .map(|share| share.take(Pool::Requests, 1))
         .transpose()?;
-    if let Some(share) = share.as_ref().filter(|_| route.method != "GET") {
+
+    if let Some(share) = &share
+        && route.method != "GET"
+    {
         // The response to a write cannot be refused, so earlier ones may have overdrawn the share.
         share.take(Pool::Answers, 0)?;
         if !share.is_of_device() {
             share.set_volume(node.configuration.now().token_volume);
         }
     }
-    let writer = share.as_ref().filter(|_| route.stores);
+
+    let writer_share = if route.stores { share.as_ref() } else { None };
     let key_bytes = request.uri().path().len();
     if route.takes_file {
-        return Ok(Held {
+        return Ok(RequestPermits {
             _slot: None,
-            shelf: None,
-            _open: open,
-            in_line: Duration::ZERO,
+            slot_cell: None,
+            _request_usage: request_usage,
+            slot_wait: Duration::ZERO,
         });
     }
+
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
-        writer.map_or(Ok(()), |share| share.admit_write(key_bytes))?;
-        let (slot, in_line) = match node.permits.enter(share.as_deref()) {
+        if let Some(share) = writer_share {
+            share.admit_write(key_bytes)?;
+        }
+
+        let (slot, slot_wait) = match node.permits.enter(share.as_deref()) {
             Some(slot) => (slot, Duration::ZERO),
             None => {
-                let began = time::mono();
+                let started = time::mono();
                 (
                     Box::pin(node.permits.clone().wait_to_enter(share)).await?,
-                    began.elapsed(),
+                    started.elapsed(),
                 )
             }
         };
-        return Ok(Held {
+        return Ok(RequestPermits {
             _slot: Some(slot),
-            shelf: None,
-            _open: open,
-            in_line,
+            slot_cell: None,
+            _request_usage: request_usage,
+            slot_wait,
         });
     }
-    // Both are checked again at the end of the body. This early check saves the client from sending
-    // it in vain.
-    writer.map_or(Ok(()), Share::check_volume)?;
+
+    // The write volume and the free slots are checked again at the end of the body. This early
+    // check saves the client from sending the body in vain.
+    if let Some(share) = writer_share {
+        Share::check_volume(share)?;
+    }
     if node.permits.is_full() {
         return Err(NodeError::Busy);
     }
-    let shelf = Shelf::default();
-    let arriving = Arriving {
+
+    let slot_cell = SlotCell::default();
+    let admitting_body = AdmittingBody {
         node: node.clone(),
         body: std::mem::take(request.body_mut()),
-        shelf: Arc::clone(&shelf),
-        in_line: None,
+        slot_cell: Arc::clone(&slot_cell),
+        slot_future: None,
         arrived: false,
         credential: request.extensions().get().and_then(Caller::credential),
-        waits_since: None,
-        in_line_since: None,
-        metered: share.map(|share| Metered::new(share, route.stores.then_some(key_bytes))),
+        body_wait_since: None,
+        slot_wait_since: None,
+        meter: share.map(|share| BodyMeter::new(share, route.stores.then_some(key_bytes))),
     };
-    *request.body_mut() = Body::new(arriving);
-    Ok(Held {
+    *request.body_mut() = Body::new(admitting_body);
+    Ok(RequestPermits {
         _slot: None,
-        shelf: Some(shelf),
-        _open: open,
-        in_line: Duration::ZERO,
+        slot_cell: Some(slot_cell),
+        _request_usage: request_usage,
+        slot_wait: Duration::ZERO,
     })
 }
 
-/// A large response's part of a share. It is held until the client has read the last byte.
+/// A large response's usage of the caller's share. It is held until the client has read the last
+/// byte.
 #[derive(Clone)]
-pub(super) struct AnswerPart {
+pub(super) struct ResponseUsage {
     _part: Arc<Part>,
 }
 
 /// Counts a large response in the caller's share. Only a read can be refused here, because anything
 /// else has taken effect.
-pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Response) -> Response {
+pub(super) fn meter_response(
+    share: &Arc<Share>,
+    route: &Route,
+    mut response: Response,
+) -> Response {
     let bytes = response
         .body()
         .size_hint()
@@ -156,13 +178,14 @@ pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Resp
     let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else {
         return response;
     };
+
     let part = if route.method == "GET" {
         share.take(Pool::Answers, bytes)
     } else {
         Ok(share.overdraw(Pool::Answers, bytes))
     };
     match part {
-        Ok(part) => drop(response.extensions_mut().insert(AnswerPart {
+        Ok(part) => drop(response.extensions_mut().insert(ResponseUsage {
             _part: Arc::new(part),
         })),
         Err(error) => response = Problem::from(error).into_response(),
@@ -171,16 +194,16 @@ pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Resp
 }
 
 /// Counts a body in its sender's share.
-struct Metered {
+struct BodyMeter {
     share: Arc<Share>,
     small: Part,
     large: Part,
     bytes: usize,
-    /// Set for a write that has not been counted against the volume yet.
+    /// The length of the path, for a write that has not been counted against the volume yet.
     key_bytes: Option<usize>,
 }
 
-impl Metered {
+impl BodyMeter {
     fn new(share: Arc<Share>, key_bytes: Option<usize>) -> Self {
         let small = share.overdraw(Pool::SmallBodies, 0);
         let large = share.overdraw(Pool::Bodies, 0);
@@ -203,40 +226,47 @@ impl Metered {
     }
 
     fn end(&mut self) -> Result<(), NodeError> {
-        self.key_bytes.take().map_or(Ok(()), |key_bytes| {
-            self.share.admit_write(key_bytes + self.bytes)
-        })
+        match self.key_bytes.take() {
+            Some(key_bytes) => self.share.admit_write(key_bytes + self.bytes),
+            None => Ok(()),
+        }
     }
 }
 
 type BodyError = Box<dyn Error + Send + Sync>;
 
-struct Arriving {
+/// A request body that takes the request's slot when its last byte has arrived.
+struct AdmittingBody {
     node: Node,
     body: Body,
-    shelf: Shelf,
-    /// The body has ended, and the request waits for a slot.
-    in_line: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
+    slot_cell: SlotCell,
+    /// The wait for a slot, which begins when the body has ended and no slot is free.
+    slot_future: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
     arrived: bool,
     credential: Option<Credential>,
-    /// The body did not arrive with the head, so the gate's check may be out of date.
-    waits_since: Option<Instant>,
-    in_line_since: Option<Instant>,
-    metered: Option<Metered>,
+    /// When the request began to wait for its body. From then on the gate's check of the credential
+    /// may be out of date.
+    body_wait_since: Option<Instant>,
+    slot_wait_since: Option<Instant>,
+    meter: Option<BodyMeter>,
 }
 
-impl Arriving {
+impl AdmittingBody {
     fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<Slot, NodeError>> {
-        self.metered.as_mut().map_or(Ok(()), Metered::end)?;
-        let share = self.metered.as_ref().map(|metered| &metered.share);
-        if self.in_line.is_none()
+        if let Some(meter) = &mut self.meter {
+            meter.end()?;
+        }
+
+        let share = self.meter.as_ref().map(|meter| &meter.share);
+        if self.slot_future.is_none()
             && let Some(slot) = self.node.permits.enter(share.map(Arc::as_ref))
         {
             return Poll::Ready(Ok(slot));
         }
-        self.in_line_since.get_or_insert_with(time::mono);
+
+        self.slot_wait_since.get_or_insert_with(time::mono);
         let wait = || self.node.permits.clone().wait_to_enter(share.cloned());
-        self.in_line
+        self.slot_future
             .get_or_insert_with(|| Box::pin(wait()))
             .as_mut()
             .poll(context)
@@ -246,47 +276,49 @@ impl Arriving {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
-        if self.waits_since.is_some()
+        if self.body_wait_since.is_some()
             && let Some(credential) = &self.credential
         {
             self.node.control.check_credential(credential)?;
         }
-        let polled = if self.in_line.is_some() {
+
+        let polled = if self.slot_future.is_some() {
             Poll::Ready(None)
         } else {
             Pin::new(&mut self.body).poll_frame(context)
         };
         if polled.is_pending() {
-            self.waits_since.get_or_insert_with(time::mono);
+            self.body_wait_since.get_or_insert_with(time::mono);
         }
+
         let frame = ready!(polled)
             .transpose()
             .map_err(axum::Error::into_inner)?;
-        if let Some((metered, bytes)) = self
-            .metered
-            .as_mut()
-            .zip(frame.as_ref().and_then(Frame::data_ref))
+        if let Some(meter) = &mut self.meter
+            && let Some(bytes) = frame.as_ref().and_then(Frame::data_ref)
         {
-            metered.add(bytes.len())?;
+            meter.add(bytes.len())?;
         }
+
         if frame.is_none() && !self.arrived {
             let slot = ready!(self.poll_slot(context));
             self.arrived = true;
-            let in_line = self
-                .in_line_since
+
+            let slot_wait = self
+                .slot_wait_since
                 .map(|since| since.elapsed())
                 .unwrap_or_default();
-            let body = self
-                .waits_since
-                .map(|since| since.elapsed().saturating_sub(in_line))
+            let body_wait = self
+                .body_wait_since
+                .map(|since| since.elapsed().saturating_sub(slot_wait))
                 .unwrap_or_default();
-            *self.shelf.lock() = Some((slot?, self.metered.take(), (in_line, body)));
+            *self.slot_cell.lock() = Some((slot?, self.meter.take(), (slot_wait, body_wait)));
         }
         Poll::Ready(Ok(frame))
     }
 }
 
-impl HttpBody for Arriving {
+impl HttpBody for AdmittingBody {
     type Data = Bytes;
     type Error = BodyError;
 

@@ -10,7 +10,7 @@ use axum::response::IntoResponse;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::admission::AnswerPart;
+use crate::admission::ResponseUsage;
 use crate::admission::download::FileBody;
 use crate::connection::Exchange;
 use crate::connections::ConnectionTable;
@@ -23,25 +23,25 @@ use ringfort_runtime::error::NodeError;
 #[derive(Clone, Copy)]
 pub(super) struct SharedBody;
 
-/// The body of a response.
-pub struct Answer {
+/// A response body that is sent in chunks, and that holds its memory permits until it is dropped.
+pub struct ResponseBody {
     body: Body,
     /// Bytes read from `body` and not yet passed on.
-    rest: Bytes,
-    piece_bytes: usize,
+    unsent: Bytes,
+    chunk_bytes: usize,
     exchange: Exchange,
-    _room: Option<OwnedSemaphorePermit>,
-    _of_share: Option<AnswerPart>,
+    _memory_permit: Option<OwnedSemaphorePermit>,
+    _share_usage: Option<ResponseUsage>,
 }
 
 /// Reserves memory for a response and wraps its body. Returns a 503 instead if there is no memory.
-pub async fn hand_over(
+pub async fn wrap_response(
     connections: &ConnectionTable,
     exchange: Exchange,
     version: Version,
     response: Response<Body>,
-) -> Response<Answer> {
-    let piece_bytes = if version == Version::HTTP_2 {
+) -> Response<ResponseBody> {
+    let chunk_bytes = if version == Version::HTTP_2 {
         H2_PIECE_BYTES
     } else {
         ANSWER_PIECE_BYTES
@@ -52,35 +52,39 @@ pub async fn hand_over(
         .exact()
         .and_then(|bytes| usize::try_from(bytes).ok())
         .unwrap_or(0);
+
     if bytes == 0 && response.extensions().get::<FileBody>().is_some() {
         exchange.mark_as_file();
     }
+
     let mut response = response;
-    let mut room = None;
-    let mut of_share = None;
+    let mut memory_permit = None;
+    let mut share_usage = None;
     if bytes > SMALL_BYTES && response.extensions().get::<SharedBody>().is_none() {
-        of_share = response.extensions_mut().remove::<AnswerPart>();
-        room = Box::pin(connections.room_for(bytes)).await;
-        if room.is_none() {
-            response = busy();
+        share_usage = response.extensions_mut().remove::<ResponseUsage>();
+        memory_permit = Box::pin(connections.reserve_response_memory(bytes)).await;
+        if memory_permit.is_none() {
+            response = busy_response();
         }
     }
-    response.map(|body| Answer {
+
+    response.map(|body| ResponseBody {
         body,
-        rest: Bytes::new(),
-        piece_bytes,
+        unsent: Bytes::new(),
+        chunk_bytes,
         exchange,
-        _room: room,
-        _of_share: of_share,
+        _memory_permit: memory_permit,
+        _share_usage: share_usage,
     })
 }
 
-fn busy() -> Response<Body> {
-    // A write's receipt is small: this can only be a read.
+fn busy_response() -> Response<Body> {
+    // Only a read can be refused here, because the receipt of a write is too small to need a
+    // permit.
     Problem::from(NodeError::Busy).into_response()
 }
 
-impl HttpBody for Answer {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -89,41 +93,43 @@ impl HttpBody for Answer {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
-        this.exchange.taken();
-        if this.rest.is_empty() {
+        this.exchange.record_read();
+
+        if this.unsent.is_empty() {
             match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(bytes) if bytes.len() <= this.piece_bytes => {
-                        this.exchange.hand_out(bytes.len() as u64);
+                    Ok(bytes) if bytes.len() <= this.chunk_bytes => {
+                        this.exchange.record_ready(bytes.len() as u64);
                         return Poll::Ready(Some(Ok(Frame::data(bytes))));
                     }
-                    Ok(bytes) => this.rest = bytes,
+                    Ok(bytes) => this.unsent = bytes,
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 other => return Poll::Ready(other),
             }
         }
-        let piece = if this.rest.len() > this.piece_bytes {
-            this.rest.split_to(this.piece_bytes)
+
+        let chunk = if this.unsent.len() > this.chunk_bytes {
+            this.unsent.split_to(this.chunk_bytes)
         } else {
-            // Copied, so that the last piece does not keep all others in memory.
-            Bytes::copy_from_slice(&std::mem::take(&mut this.rest))
+            // The last chunk is copied, so that it does not keep all the others in memory.
+            Bytes::copy_from_slice(&std::mem::take(&mut this.unsent))
         };
-        this.exchange.hand_out(piece.len() as u64);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        this.exchange.record_ready(chunk.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.unsent.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         let mut hint = self.body.size_hint();
-        let rest = self.rest.len() as u64;
+        let unsent = self.unsent.len() as u64;
         if let Some(upper) = hint.upper() {
-            hint.set_upper(upper + rest);
+            hint.set_upper(upper + unsent);
         }
-        hint.set_lower(hint.lower() + rest);
+        hint.set_lower(hint.lower() + unsent);
         hint
     }
 }

@@ -25,7 +25,7 @@ use ringfort_runtime::{drill, worker};
 
 /// The longest gap between two pieces of a body. A slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a slow line, which may queue many seconds of data and then lose packets.
+/// The longest gap on a slow line, which may queue many seconds of data and then lose packets.
 const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad
 /// radio link.
@@ -37,7 +37,7 @@ const BODY_BYTES_PER_S_MIN: u64 = 1024;
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 const JSON_DEPTH_MAX: usize = 64;
 
-/// Pieces of a streamed body waiting for a slow consumer.
+/// This many pieces of a streamed body may wait for a slow consumer.
 const PIECES_AHEAD: usize = 4;
 /// After this many bytes the announced length is trusted, and memory for all of it is allocated at
 /// once.
@@ -46,7 +46,7 @@ const TRUSTED_BYTES: usize = 64 * 1024;
 /// A complete body. Its memory permits are released when it is dropped.
 pub struct Whole {
     pub bytes: Bytes,
-    _room: Vec<Permit>,
+    _permits: Vec<Permit>,
 }
 
 /// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that
@@ -58,10 +58,11 @@ pub async fn whole(
     body: Body,
     max: usize,
 ) -> Result<Whole, Problem> {
-    read_whole(node, headers, Arriving::new(body), max).await
+    read_whole(node, headers, BodyReader::new(body), max).await
 }
 
-/// [`whole`] without a minimum rate, for a known sender that may be behind a very slow line.
+/// Reads a body like [`whole`], but without a minimum rate. It is meant for a known sender that may
+/// be behind a very slow line.
 pub async fn whole_at_any_rate(
     node: &Node,
     headers: &HeaderMap,
@@ -71,9 +72,9 @@ pub async fn whole_at_any_rate(
     read_whole(
         node,
         headers,
-        Arriving {
-            rest: Some(SLOW_LINE_STALL_TIMEOUT),
-            ..Arriving::new(body)
+        BodyReader {
+            stall_timeout: Some(SLOW_LINE_STALL_TIMEOUT),
+            ..BodyReader::new(body)
         },
         max,
     )
@@ -83,7 +84,7 @@ pub async fn whole_at_any_rate(
 async fn read_whole(
     node: &Node,
     headers: &HeaderMap,
-    mut arriving: Arriving,
+    mut reader: BodyReader,
     max: usize,
 ) -> Result<Whole, Problem> {
     let announced = announced(headers);
@@ -93,50 +94,55 @@ async fn read_whole(
     let announced = announced
         .and_then(|len| usize::try_from(len).ok())
         .unwrap_or_default();
-    let mut room: Vec<Permit> = Vec::new();
-    let mut all = Vec::new();
-    while let Some(piece) = arriving.next_piece().await? {
-        if all.len() + piece.len() > max {
+
+    let mut permits: Vec<Permit> = Vec::new();
+    let mut buffer = Vec::new();
+    while let Some(piece) = reader.next_piece().await? {
+        if buffer.len() + piece.len() > max {
             return Err(too_large(max));
         }
-        let more = node.permits.reserve_body(all.len(), piece.len())?;
-        match room
+
+        let permit = node.permits.reserve_body(buffer.len(), piece.len())?;
+        match permits
             .iter_mut()
-            .find(|room| Arc::ptr_eq(room.semaphore(), more.semaphore()))
+            .find(|held| Arc::ptr_eq(held.semaphore(), permit.semaphore()))
         {
-            Some(room) => room.merge(more),
-            None => room.push(more),
+            Some(held) => held.merge(permit),
+            None => permits.push(permit),
         }
-        if all.len() < TRUSTED_BYTES && all.len() + piece.len() >= TRUSTED_BYTES {
-            all.reserve_exact(announced.saturating_sub(all.len()));
+
+        if buffer.len() < TRUSTED_BYTES && buffer.len() + piece.len() >= TRUSTED_BYTES {
+            buffer.reserve_exact(announced.saturating_sub(buffer.len()));
         }
         // A small body is usually one piece with its own buffer, which is reused.
-        if all.is_empty() && piece.len() == announced && piece.is_unique() {
-            all = piece.into();
-            all.shrink_to_fit();
+        if buffer.is_empty() && piece.len() == announced && piece.is_unique() {
+            buffer = piece.into();
+            buffer.shrink_to_fit();
         } else {
-            all.extend_from_slice(&piece);
+            buffer.extend_from_slice(&piece);
         }
     }
+
     Ok(Whole {
-        bytes: all.into(),
-        _room: room,
+        bytes: buffer.into(),
+        _permits: permits,
     })
 }
 
 /// Reads a body of a few KiB without reserving memory for it.
 pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
-    let mut arriving = Arriving::new(body);
-    let mut all = Vec::new();
-    while let Some(piece) = arriving.next_piece().await? {
-        if all.len() + piece.len() > max {
+    let mut reader = BodyReader::new(body);
+    let mut buffer = Vec::new();
+    while let Some(piece) = reader.next_piece().await? {
+        if buffer.len() + piece.len() > max {
             return Err(too_large(max));
         }
-        all.extend_from_slice(&piece);
+        buffer.extend_from_slice(&piece);
     }
-    Ok(all)
+    Ok(buffer)
 }
 
+/// Returns the length that the `Content-Length` header announces.
 pub fn announced(headers: &HeaderMap) -> Option<u64> {
     headers
         .get(header::CONTENT_LENGTH)
@@ -154,55 +160,57 @@ pub fn too_large(max: usize) -> Problem {
 }
 
 /// An incoming body, with its minimum rate enforced.
-struct Arriving {
+struct BodyReader {
     body: Body,
-    began: Instant,
-    came: u64,
+    started: Instant,
+    received_bytes: u64,
     /// If set, the longest gap between two pieces. No minimum rate applies then.
-    rest: Option<Duration>,
+    stall_timeout: Option<Duration>,
 }
 
-impl Arriving {
+impl BodyReader {
     fn new(body: Body) -> Self {
         Self {
             body,
-            began: time::mono(),
-            came: 0,
-            rest: None,
+            started: time::mono(),
+            received_bytes: 0,
+            stall_timeout: None,
         }
     }
 
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
-            let frame = match std::future::poll_fn(|context| {
+            // Poll once first, so that a frame that is ready needs no timer.
+            let polled = std::future::poll_fn(|context| {
                 Poll::Ready(Pin::new(&mut self.body).poll_frame(context))
-            })
-            .await
-            {
+            });
+            let frame = match polled.await {
                 Poll::Ready(frame) => frame,
-                Poll::Pending => timeout(self.patience(), self.body.frame())
+                Poll::Pending => timeout(self.next_timeout(), self.body.frame())
                     .await
                     .map_err(|_elapsed| too_slow())?,
             };
             let Some(frame) = frame else { return Ok(None) };
+
             // Trailers are ignored, and empty frames are not progress.
-            if let Ok(bytes) = frame.map_err(broken)?.into_data()
+            if let Ok(bytes) = frame.map_err(read_failure)?.into_data()
                 && !bytes.is_empty()
             {
-                self.came += bytes.len() as u64;
+                self.received_bytes += bytes.len() as u64;
                 return Ok(Some(bytes));
             }
         }
     }
 
-    /// How long the next bytes may take. Zero if the rate is already too low.
-    fn patience(&self) -> Duration {
-        if let Some(rest) = self.rest {
-            return rest;
+    /// Returns how long the next bytes may take, which is zero if the rate is already too low.
+    fn next_timeout(&self) -> Duration {
+        if let Some(stall_timeout) = self.stall_timeout {
+            return stall_timeout;
         }
-        let allowed = BODY_GRACE + Duration::from_secs(self.came / BODY_BYTES_PER_S_MIN);
+
+        let allowed = BODY_GRACE + Duration::from_secs(self.received_bytes / BODY_BYTES_PER_S_MIN);
         BODY_STALL_TIMEOUT
-            .min(allowed.saturating_sub(time::mono().saturating_duration_since(self.began)))
+            .min(allowed.saturating_sub(time::mono().saturating_duration_since(self.started)))
     }
 }
 
@@ -216,9 +224,9 @@ fn too_slow() -> Problem {
     Problem::new(StatusCode::REQUEST_TIMEOUT, "body_timeout", detail)
 }
 
-fn broken(error: axum::Error) -> Problem {
+fn read_failure(error: axum::Error) -> Problem {
     match error.into_inner().downcast::<NodeError>() {
-        Ok(busy) => Problem::from(*busy),
+        Ok(node_error) => Problem::from(*node_error),
         Err(error) => Problem::bad_request(
             "body_broken",
             format!("the body broke off: {error}; nothing was changed"),
@@ -226,18 +234,18 @@ fn broken(error: axum::Error) -> Problem {
     }
 }
 
-/// Passes a body on piece by piece through a bounded channel. `rest` is the longest gap between two
-/// pieces.
-pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
-    let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-    worker::feed("upload", to.clone(), async move {
-        let mut arriving = Arriving {
-            rest: Some(rest),
-            ..Arriving::new(body)
+/// Forwards a body piece by piece through a bounded channel. `stall_timeout` is the longest gap
+/// between two pieces.
+pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
+    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
+    worker::feed("upload", sender.clone(), async move {
+        let mut reader = BodyReader {
+            stall_timeout: Some(stall_timeout),
+            ..BodyReader::new(body)
         };
         loop {
             drill::maybe_panic_in_feed();
-            let piece = match arriving.next_piece().await {
+            let piece = match reader.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
                 // The whole body has arrived. The long job that reads it has its own permit and
@@ -245,8 +253,9 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
-            let last = piece.is_err();
-            if to.send(piece).await.is_err() || last {
+
+            let is_last = piece.is_err();
+            if sender.send(piece).await.is_err() || is_last {
                 return;
             }
         }
@@ -277,21 +286,24 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
     serde_json::from_slice(bytes).map_err(|error| {
         // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad
         // syntax here.
-        let repeated = error.to_string().starts_with("duplicate field");
-        // It reports another type in place of an enum's name as a syntax error, although the JSON
-        // is valid.
-        let other_kind = || {
+        let is_duplicate = error.to_string().starts_with("duplicate field");
+        // serde_json reports a value of the wrong type in place of an enum's name as a syntax
+        // error, although the JSON is valid.
+        let is_wrong_type = || {
             error.to_string().starts_with("expected value")
                 && serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
         };
-        if (error.is_data() || other_kind()) && !repeated {
+
+        if (error.is_data() || is_wrong_type()) && !is_duplicate {
             let text = error.to_string();
             // The messages for missing and unknown fields already name them.
-            let unnamed = ["invalid", "unknown variant", "expected"]
+            let lacks_field_name = ["invalid", "unknown variant", "expected"]
                 .iter()
-                .any(|begin| text.starts_with(begin));
-            let field = field_at(bytes, error.line(), error.column()).filter(|_| unnamed);
-            let field = field.map(|name| format!("`{name}`: ")).unwrap_or_default();
+                .any(|prefix| text.starts_with(prefix));
+            let field = match field_at(bytes, error.line(), error.column()) {
+                Some(name) if lacks_field_name => format!("`{name}`: "),
+                Some(_) | None => String::new(),
+            };
             Problem::unprocessable(
                 "bad_document",
                 format!("{field}{text}; nothing was changed"),
@@ -302,15 +314,16 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
     })
 }
 
-/// The field whose value is at this position: the last name before it.
+/// Returns the field whose value is at this position, which is the last name before it.
 fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
-    let lines: usize = bytes
+    let line_offset: usize = bytes
         .split_inclusive(|byte| *byte == b'\n')
         .take(line.saturating_sub(1))
         .map(<[u8]>::len)
         .sum();
-    let before = bytes.get(..(lines + column).min(bytes.len()))?;
-    let colon = colon_behind_a_name(before)?;
+    let before = bytes.get(..(line_offset + column).min(bytes.len()))?;
+
+    let colon = last_colon(before)?;
     let name = before.get(..colon)?.trim_ascii_end().strip_suffix(b"\"")?;
     let name = name.rsplit(|byte| *byte == b'"').next()?;
     std::str::from_utf8(name)
@@ -319,16 +332,16 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
 }
 
 /// The position of the last colon outside a string.
-fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
-    let mut in_text = false;
+fn last_colon(bytes: &[u8]) -> Option<usize> {
+    let mut in_string = false;
     let mut escaped = false;
     let mut colon = None;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,
-            b'\\' if in_text => escaped = true,
-            b'"' => in_text = !in_text,
-            b':' if !in_text => colon = Some(at),
+            b'\\' if in_string => escaped = true,
+            b'"' => in_string = !in_string,
+            b':' if !in_string => colon = Some(at),
             _ => {}
         }
     }
@@ -340,9 +353,10 @@ fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
 fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL: &[u8] = b"\\u0000";
     // This also matches after an escaped backslash, but that is no valid name either.
-    let Some(at) = bytes.windows(NUL.len()).position(|six| six == NUL) else {
+    let Some(at) = bytes.windows(NUL.len()).position(|window| window == NUL) else {
         return Ok(());
     };
+
     let before = bytes.get(..at).unwrap_or_default();
     let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
     let column = before
@@ -351,6 +365,7 @@ fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
         .take_while(|byte| **byte != b'\n')
         .count()
         + 1;
+
     let detail = format!("a NUL in a text at line {line} column {column}; nothing was changed");
     Err(Problem::bad_request("bad_json", detail))
 }
@@ -358,15 +373,15 @@ fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
 /// Refuses deep nesting before a parser sees it.
 fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
     let mut depth = 0_usize;
-    let mut in_text = false;
+    let mut in_string = false;
     let mut escaped = false;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,
-            b'\\' if in_text => escaped = true,
-            b'"' => in_text = !in_text,
-            b'[' | b'{' if !in_text => depth += 1,
-            b']' | b'}' if !in_text => depth = depth.saturating_sub(1),
+            b'\\' if in_string => escaped = true,
+            b'"' => in_string = !in_string,
+            b'[' | b'{' if !in_string => depth += 1,
+            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth > JSON_DEPTH_MAX {

@@ -22,8 +22,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// A client that receives nothing for a few beats knows that its connection is dead.
-const BEAT: Duration = Duration::from_secs(5);
+/// The interval of heartbeats. A client that misses a few of them knows that its connection is
+/// dead.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often an open stream counts as a contact of its device. Each beat would contend for the
 /// table of contacts.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,8 +32,9 @@ const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
 const PIECE_BYTES: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RETRY_MS: u64 = 1000;
-/// Each return to a stream of the app costs a call, so its clients return at about this rate.
-const RETURNS_PER_MS: u64 = 2;
+/// Each reconnection to a stream of the app costs a call, so reconnections are spread to about this
+/// rate.
+const RECONNECTS_PER_MS: u64 = 2;
 
 pub trait Source: Send + 'static {
     /// Waits for at least one event, and returns it in wire format. Dropping the future must lose
@@ -40,7 +42,7 @@ pub trait Source: Send + 'static {
     fn next(&mut self) -> impl Future<Output = String> + Send;
 }
 
-/// The changes of keys.
+/// A source whose events are the changes of keys.
 pub struct Keys {
     pub subscription: Subscription,
     pub with_values: bool,
@@ -70,23 +72,23 @@ impl Source for Keys {
     }
 }
 
-struct Stream<S> {
+struct EventStream<S> {
     node: Node,
     caller: Caller,
     source: S,
     grant: Option<Box<LiveGrant>>,
-    beats: Interval,
+    heartbeats: Interval,
     contact_due: Instant,
-    _place: WaitPermit,
+    _permit: WaitPermit,
 }
 
-/// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its
-/// share.
+/// Responds with the event stream of `source`. Fails with 503 if too many clients wait at this
+/// node, and with 429 if a device has used up its share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
     open(node, caller, source, None)
 }
 
-/// Like [`answer`], for `ctx.live`.
+/// Responds like [`answer`] with a stream that the app has granted through `ctx.live`.
 pub fn answer_for_app(
     node: Node,
     caller: Caller,
@@ -102,45 +104,46 @@ fn open(
     source: impl Source,
     grant: Option<Box<LiveGrant>>,
 ) -> Result<Response, Problem> {
-    let place = node.permits.enter_long_poll(&caller)?;
-    let first_beat = Instant::now() + BEAT;
-    let mut beats = tokio::time::interval_at(first_beat, BEAT);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let permit = node.permits.enter_long_poll(&caller)?;
+    let first_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+    let mut heartbeats = tokio::time::interval_at(first_heartbeat, HEARTBEAT_INTERVAL);
+    heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RETURNS_PER_MS);
+    let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RECONNECTS_PER_MS);
     let retry_ms = if grant.is_some() {
         RETRY_MS / 2 + draw() % spread_ms
     } else {
         RETRY_MS
     };
 
-    let open = Stream {
+    let state = EventStream {
         node,
         caller,
         source,
         grant,
-        beats,
-        contact_due: first_beat,
-        _place: place,
+        heartbeats,
+        contact_due: first_heartbeat,
+        _permit: permit,
     };
     let pieces = stream::unfold(
-        (Some(open), Some(retry_ms)),
-        |(open, retry_ms)| async move {
-            let mut open = open?;
-            let (mut piece, goes_on) = open.next().await;
+        (Some(state), Some(retry_ms)),
+        |(state, retry_ms)| async move {
+            let mut state = state?;
+            let (mut piece, has_more) = state.next().await;
             if let Some(retry_ms) = retry_ms {
                 piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
             }
+
             Some((
-                Ok::<Bytes, Infallible>(open.charge(piece)),
-                (goes_on.then_some(open), None),
+                Ok::<Bytes, Infallible>(state.charge(piece)),
+                (has_more.then_some(state), None),
             ))
         },
     );
     Ok(sse::answer(Body::from_stream(pieces)))
 }
 
-/// Counts against its caller's share until the connection has sent it.
+/// An event text that counts against its caller's share until the connection has sent it.
 struct ChargedPiece {
     text: String,
     _usage: Part,
@@ -152,13 +155,19 @@ impl AsRef<[u8]> for ChargedPiece {
     }
 }
 
-impl<S: Source> Stream<S> {
-    /// Anybody can open the streams of a public path and stop reading. Large events that exceed a
-    /// browser's share therefore become a `reset`.
+impl<S: Source> EventStream<S> {
+    /// Charges a large event to a browser's share, or replaces it with a `reset` if it exceeds the
+    /// share. Anybody can open the streams of a public path and then stop reading.
     fn charge(&self, text: String) -> Bytes {
         let is_charged = text.len() > 2 * PIECE_BYTES
-            && self.grant.as_ref().is_some_and(|it| it.is_of_browser());
-        let Some(share) = self.caller.share.as_ref().filter(|_| is_charged) else {
+            && self
+                .grant
+                .as_ref()
+                .is_some_and(|grant| grant.is_of_browser());
+        if !is_charged {
+            return text.into();
+        }
+        let Some(share) = &self.caller.share else {
             return text.into();
         };
 
@@ -171,29 +180,31 @@ impl<S: Source> Stream<S> {
         }
     }
 
-    /// The next piece, and whether more follow.
+    /// Returns the next piece of the stream, and whether more follow.
     async fn next(&mut self) -> (String, bool) {
         let Self {
             node,
             caller,
             source,
             grant,
-            beats,
+            heartbeats,
             contact_due,
             ..
         } = self;
+
         let piece = tokio::select! {
             biased;
             _ = node.watches.dismissed(caller) => None,
-            _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": WallTime::now().rfc3339() }))),
+            _ = heartbeats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": WallTime::now().rfc3339() }))),
             piece = source.next() => Some(piece),
         };
-        // Check again, because a token can also expire.
+
+        // Access is checked for every piece, because a token can also expire.
         let end = match (node.control.recheck_access(caller), piece) {
             (Ok(()), Some(piece))
                 if grant
                     .as_ref()
-                    .is_none_or(|it| node.web.is_valid(it, caller)) =>
+                    .is_none_or(|grant| node.web.is_valid(grant, caller)) =>
             {
                 if let Some(device) = &caller.device
                     && Instant::now() >= *contact_due
@@ -206,7 +217,7 @@ impl<S: Source> Stream<S> {
             (Ok(()), Some(_)) => json!({ "reason": "renew" }),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
             // A visitor must not learn the addresses of the API.
-            _ if grant.as_ref().is_some_and(|it| it.is_of_browser()) => {
+            _ if grant.as_ref().is_some_and(|grant| grant.is_of_browser()) => {
                 json!({ "reason": "moved", "nodes": [] })
             }
             (Ok(()) | Err(_), _) => {

@@ -17,12 +17,12 @@ use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
-/// Responses that may wait for the memory budget at once. Each is already in memory.
-const ANSWERS_WAITING_MAX: usize = 32;
+/// This many responses may wait for the memory budget at once. Each is already in memory.
+const RESPONSES_WAITING_MAX: usize = 32;
 
 /// One in this many connections is closed at a time, because choosing them scans all.
-const LEAVE_ONE_IN: usize = 150;
-/// Stalled readers that are cut at a time to free the memory of their responses.
+const EVICT_ONE_IN: usize = 150;
+/// This many stalled readers are cut at a time, to free the memory of their responses.
 const CUT_AT_ONCE: usize = 8;
 
 /// The source of a connection, for the limit per address.
@@ -50,21 +50,21 @@ impl Origin {
 
 /// The connections of a node's listeners. The control socket has its own table.
 #[derive(Clone)]
-pub struct ConnectionTable(Arc<Shared>);
+pub struct ConnectionTable(Arc<TableState>);
 
-struct Shared {
+struct TableState {
     max: usize,
     per_address: usize,
-    places: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     outcomes: Option<Arc<Outcomes>>,
     open: Mutex<OpenConnections>,
-    answers: Arc<Semaphore>,
-    answers_waiting: Semaphore,
+    response_memory: Arc<Semaphore>,
+    response_waiters: Semaphore,
 }
 
 #[derive(Default)]
 struct OpenConnections {
-    next: u64,
+    next_number: u64,
     by_origin: BTreeMap<Origin, BTreeMap<u64, Arc<OpenConnection>>>,
 }
 
@@ -74,7 +74,7 @@ pub struct ConnectionSlot {
     origin: Origin,
     number: u64,
     pub connection: Arc<OpenConnection>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for ConnectionSlot {
@@ -91,35 +91,35 @@ impl Drop for ConnectionSlot {
 
 impl ConnectionTable {
     pub fn new(limits: ConnectionLimits) -> Self {
-        Self::with(limits, Arc::new(Semaphore::new(limits.all)), None)
+        Self::with_permits(limits, Arc::new(Semaphore::new(limits.all)), None)
     }
 
-    /// The table for a node's clients, which its diagnostics see.
+    /// Creates the table for a node's clients, whose events are counted for the node's diagnostics.
     pub fn of_node(node: &Node) -> Self {
-        Self::with(
+        Self::with_permits(
             node.permits.connections,
             node.permits.connection_permits.clone(),
             Some(node.outcomes.clone()),
         )
     }
 
-    fn with(
+    fn with_permits(
         limits: ConnectionLimits,
-        places: Arc<Semaphore>,
+        connection_permits: Arc<Semaphore>,
         outcomes: Option<Arc<Outcomes>>,
     ) -> Self {
         let ConnectionLimits {
             all: max,
             per_address,
         } = limits;
-        Self(Arc::new(Shared {
+        Self(Arc::new(TableState {
             max,
             per_address,
-            places,
+            connection_permits,
             outcomes,
             open: Mutex::default(),
-            answers: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
-            answers_waiting: Semaphore::new(ANSWERS_WAITING_MAX),
+            response_memory: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
+            response_waiters: Semaphore::new(RESPONSES_WAITING_MAX),
         }))
     }
 
@@ -139,32 +139,36 @@ impl ConnectionTable {
         self.0.open.lock()
     }
 
-    /// A slot for a new connection. If none is free, the longest idle connections are closed.
-    /// `None` if the address is at its limit and all its connections are busy.
+    /// Returns a slot for a new connection. If none is free, the longest idle connections are
+    /// closed. Returns `None` if the address is at its limit and all its connections are busy.
     pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let origin = Origin::of(address);
-        self.make_room_at(origin)?;
-        let place = self.place().await?;
+        self.evict_from_origin(origin)?;
+        let permit = self.acquire_permit().await?;
+
         let connection = Arc::new(OpenConnection::new(time::mono()));
         let mut open = self.open();
-        let number = open.next;
-        open.next += 1;
+        let number = open.next_number;
+        open.next_number += 1;
         open.by_origin
             .entry(origin)
             .or_default()
             .insert(number, Arc::clone(&connection));
         drop(open);
+
         self.count("connections", "opened", "");
         Some(ConnectionSlot {
             connections: self.clone(),
             origin,
             number,
             connection,
-            _place: place,
+            _permit: permit,
         })
     }
 
-    fn make_room_at(&self, origin: Origin) -> Option<()> {
+    /// Evicts the longest idle connection of an origin that is at its limit. Returns `None` if all
+    /// of them are busy.
+    fn evict_from_origin(&self, origin: Origin) -> Option<()> {
         let mut open = self.open();
         let Some(of_origin) = open.by_origin.get_mut(&origin) else {
             return Some(());
@@ -172,95 +176,106 @@ impl ConnectionTable {
         if origin == Origin::Loopback || of_origin.len() < self.0.per_address {
             return Some(());
         }
-        let idlest = of_origin
+
+        let (_, longest_idle) = of_origin
             .iter()
             .filter_map(|(number, connection)| Some((connection.idle_since()?, *number)))
-            .min();
-        of_origin.remove(&idlest?.1)?.send_away();
+            .min()?;
+        of_origin.remove(&longest_idle)?.evict();
         self.count("idle connections", "no_room", "(`connections_per_address`)");
         Some(())
     }
 
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
+    /// Waits for a permit of the total limit, and evicts connections while there is none.
+    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         loop {
-            if let Ok(place) = Arc::clone(&self.0.places).try_acquire_owned() {
-                return Some(place);
+            if let Ok(permit) = Arc::clone(&self.0.connection_permits).try_acquire_owned() {
+                return Some(permit);
             }
-            self.make_room();
+
+            self.evict_idle();
             // Evicted connections close as soon as their tasks run. If all were busy, one will soon
             // be idle.
-            match timeout(ANSWER_TIMEOUT, Arc::clone(&self.0.places).acquire_owned()).await {
-                Ok(place) => return place.ok(),
+            match timeout(
+                ANSWER_TIMEOUT,
+                Arc::clone(&self.0.connection_permits).acquire_owned(),
+            )
+            .await
+            {
+                Ok(permit) => return permit.ok(),
                 Err(_elapsed) => {}
             }
         }
     }
 
-    fn make_room(&self) {
+    fn evict_idle(&self) {
         let now = time::mono();
         let mut open = self.open();
         let all = open
             .by_origin
             .iter()
-            .flat_map(|(origin, of_origin)| of_origin.iter().map(|one| (*origin, one)));
+            .flat_map(|(origin, of_origin)| of_origin.iter().map(|entry| (*origin, entry)));
         let mut idle: Vec<_> = all
             .filter_map(|(origin, (number, connection))| {
-                Some((connection.rests_since(now)?, origin, *number))
+                Some((connection.evictable_since(now)?, origin, *number))
             })
             .collect();
-        let leaving = self.0.max / LEAVE_ONE_IN + 1;
-        if idle.len() > leaving {
-            idle.select_nth_unstable(leaving);
+
+        let eviction_count = self.0.max / EVICT_ONE_IN + 1;
+        if idle.len() > eviction_count {
+            idle.select_nth_unstable(eviction_count);
         }
-        for (_, origin, number) in idle.into_iter().take(leaving) {
+        for (_, origin, number) in idle.into_iter().take(eviction_count) {
             if let Some(connection) = open
                 .by_origin
                 .get_mut(&origin)
                 .and_then(|of_origin| of_origin.remove(&number))
             {
-                connection.send_away();
+                connection.evict();
                 self.count("idle connections", "no_room", "(`connections_max`)");
             }
         }
     }
 
     /// Reserves memory for a response. If there is none, the longest stalled readers are cut.
-    /// `None` if that does not help in time.
-    pub async fn room_for(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    /// Returns `None` if that does not help in time.
+    pub async fn reserve_response_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(ANSWER_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
-        if let Ok(room) = Arc::clone(&self.0.answers).try_acquire_many_owned(bytes) {
-            return Some(room);
+        if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(bytes) {
+            return Some(memory);
         }
-        let _waiting = self.0.answers_waiting.try_acquire().ok()?;
-        for _patience in 0..4 {
-            self.cut_the_slowest();
-            let room = Arc::clone(&self.0.answers).acquire_many_owned(bytes);
-            match timeout(ANSWER_TIMEOUT / 2, room).await {
-                Ok(room) => return room.ok(),
+
+        let _waiting = self.0.response_waiters.try_acquire().ok()?;
+        for _attempt in 0..4 {
+            self.evict_stalled();
+            let memory = Arc::clone(&self.0.response_memory).acquire_many_owned(bytes);
+            match timeout(ANSWER_TIMEOUT / 2, memory).await {
+                Ok(memory) => return memory.ok(),
                 Err(_elapsed) => {}
             }
         }
         None
     }
 
-    fn cut_the_slowest(&self) {
+    fn evict_stalled(&self) {
         let now = time::mono();
         let open = self.open();
         let all = open.by_origin.values().flat_map(BTreeMap::values);
-        let mut slow: Vec<_> = all
+        let mut stalled: Vec<_> = all
             .filter_map(|connection| Some((connection.stalls_since(now)?, connection)))
             .collect();
-        slow.sort_unstable_by_key(|(since, _)| *since);
-        for (_, connection) in slow.into_iter().take(CUT_AT_ONCE) {
-            connection.send_away();
+        stalled.sort_unstable_by_key(|(since, _)| *since);
+
+        for (_, connection) in stalled.into_iter().take(CUT_AT_ONCE) {
+            connection.evict();
             self.count("stalled connections", "no_room", "(memory for answers)");
         }
     }
 
-    /// Returns when all connections have closed.
-    pub async fn emptied(&self) {
+    /// Waits until all connections have closed.
+    pub async fn wait_until_empty(&self) {
         let all = u32::try_from(self.0.max).unwrap_or(u32::MAX);
-        let _all = self.0.places.acquire_many(all).await;
+        let _all = self.0.connection_permits.acquire_many(all).await;
     }
 }
 
@@ -299,9 +314,9 @@ mod tests {
         // The first is busy, so the second is closed.
         let _busy = slots[0].connection.begin();
         let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
-        let gone = |at: usize| slots[at].connection.is_sent_away();
+        let gone = |at: usize| slots[at].connection.is_evicted();
         assert_eq!((gone(0), gone(1), gone(2)), (false, true, false));
-        assert!(!other.connection.is_sent_away());
+        assert!(!other.connection.is_evicted());
     }
 
     #[tokio::test]
@@ -329,15 +344,15 @@ mod tests {
         }
         let busy = slots[0].connection.begin();
         let idlest = slots.remove(1);
-        let leaving = async {
-            idlest.connection.overstayed().await;
+        let closing = async {
+            idlest.connection.timed_out().await;
             drop(idlest);
         };
-        let (_left, newcomer) = tokio::join!(leaving, connections.admit(address("127.0.0.1")));
+        let (_left, newcomer) = tokio::join!(closing, connections.admit(address("127.0.0.1")));
         assert!(newcomer.is_some());
-        assert!(!slots[0].connection.is_sent_away());
+        assert!(!slots[0].connection.is_evicted());
         drop((busy, newcomer, slots));
-        connections.emptied().await;
+        connections.wait_until_empty().await;
     }
 
     #[tokio::test]
@@ -345,18 +360,18 @@ mod tests {
         let connections = ConnectionTable::new(super::ConnectionLimits::of(20));
         let slot = connections.admit(address("127.0.0.1")).await.unwrap();
         let quick = connections.admit(address("127.0.0.1")).await.unwrap();
-        let slow = slot.connection.begin();
-        let _asked = quick.connection.begin();
+        let stalled = slot.connection.begin();
+        let _request = quick.connection.begin();
         let all = connections
-            .room_for(ANSWER_BYTES_IN_FLIGHT_MAX)
+            .reserve_response_memory(ANSWER_BYTES_IN_FLIGHT_MAX)
             .await
             .unwrap();
-        slow.hand_out(1);
+        stalled.record_ready(1);
         let cut = async {
-            slot.connection.overstayed().await;
+            slot.connection.timed_out().await;
             drop(all);
         };
-        let ((), room) = tokio::join!(cut, connections.room_for(20_000));
-        assert!(room.is_some() && !quick.connection.is_sent_away());
+        let ((), memory) = tokio::join!(cut, connections.reserve_response_memory(20_000));
+        assert!(memory.is_some() && !quick.connection.is_evicted());
     }
 }

@@ -1,4 +1,4 @@
-//! Answers the requests of one connection, whether hyper or the fast path has read them.
+//! Handles the requests of one connection, whether hyper or the fast path has read them.
 
 use std::cell::RefCell;
 
@@ -14,7 +14,7 @@ use futures_util::future::{self, FutureExt};
 
 use tokio::sync::watch;
 
-use crate::answer::Answer;
+use crate::answer::ResponseBody;
 use crate::connection::OpenConnection;
 use crate::connections::ConnectionTable;
 use crate::peer::Peer;
@@ -29,7 +29,7 @@ use ringfort_runtime::worker;
 const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What all requests of a connection have in common.
-pub(super) struct Conversation {
+pub(super) struct ConnectionContext {
     pub(super) served: Arc<Served>,
     pub(super) connections: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
@@ -38,38 +38,43 @@ pub(super) struct Conversation {
     pub(super) standstills: u64,
 }
 
-impl Conversation {
-    /// Answers one request. It counts as begun at once, before the future is polled.
+impl ConnectionContext {
+    /// Handles one request. The request counts as begun at once, before the future is polled.
     pub(super) fn answer(
         &self,
         mut request: Request<Body>,
-    ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
-        // The request may have been waiting since before the process paused. Only the owner waits
-        // that long.
-        let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
+    ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
+        // The request may have been waiting since before the process paused, and its client has
+        // given up by now. Only the machine owner at the control socket waits that long.
+        let is_outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
+
         let exchange = self.connection.begin();
         let version = request.version();
         let peer = self.peer;
         request.extensions_mut().insert(peer);
         let served = Arc::clone(&self.served);
         let connections = self.connections.clone();
+
         async move {
-            if outdated {
+            if is_outdated {
                 return Err(io::Error::other(
                     "this process stood still; its connections of before are dropped",
                 ));
             }
+
             let origin = served
                 .node()
                 .and_then(|node| cors::allowed_origin(node, &request, served.is_web));
-            let answering = future::lazy(|_| served.answer(request)).flatten();
-            let response = answered(
-                AssertUnwindSafe(worker::named("request", answering))
+            let handling = future::lazy(|_| served.answer(request)).flatten();
+            let response = response_or_500(
+                AssertUnwindSafe(worker::named("request", handling))
                     .catch_unwind()
                     .await,
             );
+
             // This may replace the response with a 503, which needs the headers below too.
-            let mut response = answer::hand_over(&connections, exchange, version, response).await;
+            let mut response =
+                answer::wrap_response(&connections, exchange, version, response).await;
             if let Some(origin) = origin {
                 cors::allow(response.headers_mut(), origin);
             }
@@ -84,17 +89,17 @@ impl Conversation {
     }
 }
 
-/// The `Date` header. After the clock is set back, hyper's own stands still until the clock has
-/// caught up.
+/// Returns the `Date` header. hyper's own is not used, because after the clock is set back it
+/// stands still until the clock has caught up.
 fn date() -> HeaderValue {
     thread_local! {
         static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
     }
     let second = WallTime::now().as_millis().min(DATE_MS_MAX) / 1000;
-    LAST.with_borrow_mut(|(of, date)| {
-        if *of != second {
+    LAST.with_borrow_mut(|(cached_second, date)| {
+        if *cached_second != second {
             let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
-            (*of, *date) = (
+            (*cached_second, *date) = (
                 second,
                 HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")),
             );
@@ -104,7 +109,7 @@ fn date() -> HeaderValue {
 }
 
 /// Turns a panic into a 500, so that the other requests of the connection continue.
-pub(super) fn answered(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
+pub(super) fn response_or_500(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
     match caught {
         Ok(response) => response,
         Err(_panic) => {
@@ -115,7 +120,7 @@ pub(super) fn answered(caught: std::thread::Result<Response<Body>>) -> Response<
     }
 }
 
-/// Returns when a stop is requested, or the sender is gone.
-pub(super) async fn asked_to_stop(stop: &mut watch::Receiver<bool>) {
-    let _nobody_left = stop.wait_for(|stop| *stop).await;
+/// Waits until a stop is requested or the sender is gone.
+pub(super) async fn stop_requested(stop: &mut watch::Receiver<bool>) {
+    let _sender_dropped = stop.wait_for(|stop| *stop).await;
 }

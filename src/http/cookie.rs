@@ -10,13 +10,14 @@ use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
 const FLOW_SUFFIX: &str = "-sign-on";
-/// Each tab that is at the provider has a cookie. A fixed number of names bounds the browser's
-/// `Cookie` header.
+/// Each browser tab that is signing in at the provider has its own cookie. A fixed number of names
+/// bounds the browser's `Cookie` header.
 const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// The time for signing in at a provider.
 const FLOW_SECONDS: u64 = 600;
 
-/// `Set-Cookie` for a session that has just begun; `secure` is whether the browser uses HTTPS.
+/// Returns the `Set-Cookie` for a session that has just begun. `secure` is whether the browser uses
+/// HTTPS.
 pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(
         &name(secure, cluster),
@@ -26,13 +27,13 @@ pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     )
 }
 
-/// `Set-Cookie` that removes the session cookie.
+/// Returns the `Set-Cookie` that removes the session cookie.
 pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, "", 0)
 }
 
-/// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session
-/// survives.
+/// Returns the `Set-Cookie` for a rescue console's session. The cookie has its own name, so the
+/// normal session survives.
 pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(
         &rescue_name(secure, cluster),
@@ -46,7 +47,8 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
 }
 
-/// `Set-Cookie` for a single sign-on that begins.
+/// Returns the `Set-Cookie` that begins a single sign-on. It takes a free cookie name, or else the
+/// first.
 #[must_use]
 pub fn begin_flow(
     flow: &Flow,
@@ -62,7 +64,7 @@ pub fn begin_flow(
     header_value(name, secure, &flow.to_cookie(), FLOW_SECONDS)
 }
 
-/// The single sign-on with this `state`, and the `Set-Cookie` that ends it.
+/// Returns the single sign-on with this `state`, and the `Set-Cookie` that ends it.
 pub fn find_flow(
     state: &str,
     headers: &HeaderMap,
@@ -81,15 +83,17 @@ fn flow_names(secure: bool, cluster: ClusterId) -> [String; FLOW_SLOTS.len()] {
 }
 
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
-    let end = if secure { "; Secure" } else { "" };
+    let secure_attribute = if secure { "; Secure" } else { "" };
     // The browser returns from the provider's site, and would not send a strict cookie then.
-    let sites = if name.ends_with(FLOW_SUFFIX) {
+    let same_site = if name.ends_with(FLOW_SUFFIX) {
         "Lax"
     } else {
         "Strict"
     };
-    let text =
-        format!("{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={sites}{end}");
+
+    let text = format!(
+        "{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={same_site}{secure_attribute}"
+    );
     // Base64url and these constants are always a valid header value.
     let mut value =
         HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
@@ -105,8 +109,8 @@ fn rescue_name(secure: bool, cluster: ClusterId) -> String {
     format!("{}-rescue", name(secure, cluster))
 }
 
-/// The session's secret in a request. `None` if the cookie appears twice, because one of the two is
-/// not ours.
+/// Returns the session's secret in a request. Returns `None` if the cookie appears twice, because
+/// one of the two is not ours.
 pub(super) fn read(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
     read_named(headers, &name(secure, cluster))
 }
@@ -116,9 +120,9 @@ pub(super) fn read_rescue(headers: &HeaderMap, secure: bool, cluster: ClusterId)
 }
 
 fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let mut mine = values(headers, name);
-    let secret = mine.next()?;
-    mine.next().is_none().then_some(secret)
+    let mut own = values(headers, name);
+    let secret = own.next()?;
+    own.next().is_none().then_some(secret)
 }
 
 /// The values of the cookies with this name. Other programs' cookies in the same header may have
@@ -206,7 +210,7 @@ mod tests {
             }
             read(&headers, secure, CLUSTER).map(str::to_owned)
         };
-        let mine = format!("ringfort-{CLUSTER}=b");
+        let own = format!("ringfort-{CLUSTER}=b");
         let secure = format!("__Host-ringfort-{CLUSTER}=x=y");
         let of_another_cluster = format!("__Host-ringfort-{}=z", ClusterId(8));
         assert_eq!(
@@ -216,8 +220,8 @@ mod tests {
             ),
             Some("x=y".to_owned())
         );
-        assert_eq!(read(&["a=1", &mine], false), Some("b".to_owned()));
-        assert_eq!(read(&[&mine, &of_another_cluster], true), None);
+        assert_eq!(read(&["a=1", &own], false), Some("b".to_owned()));
+        assert_eq!(read(&[&own, &of_another_cluster], true), None);
         assert_eq!(
             read(&[&secure], false),
             None,

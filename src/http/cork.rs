@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 tokio::task_local! {
-    /// Lasts for one poll of a request's task, so a response that waits for flow control holds
-    /// nothing up.
+    /// A hold lasts for one poll of a request's task, so a response that waits for flow control
+    /// does not block the connection.
     static HOLD: Cell<Option<Hold>>;
 }
 

@@ -10,10 +10,11 @@ use ringfort_node::Node;
 /// Seconds for which a browser may cache a preflight.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 
-/// The request's `Origin`, if the configuration names it and the request is for a data route or the
-/// app's pages.
+/// Returns the request's `Origin`, if the configuration names it and the request is for a data
+/// route or the app's pages.
 pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
+
     let path = request.uri().path();
     let is_data = [
         "/v1/kv/",
@@ -29,11 +30,15 @@ pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Op
         "/app/",
     ]
     .iter()
-    .any(|start| path.starts_with(start))
+    .any(|prefix| path.starts_with(prefix))
         || matches!(path, "/app" | "/v1/app/call" | "/v1/batch" | "/v1/nodes");
-    let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-    ((is_data || is_web) && node.configuration.now().cors_origins.iter().any(is_it))
-        .then(|| origin.clone())
+    if !is_data && !is_web {
+        return None;
+    }
+
+    let is_origin = |allowed: &String| allowed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
+    let is_allowed = node.configuration.now().cors_origins.iter().any(is_origin);
+    is_allowed.then(|| origin.clone())
 }
 
 /// Lets a page of this origin read a response and its headers.
@@ -46,8 +51,8 @@ pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 
-/// Answers the preflight of an allowed origin for a path that takes these methods. `None` for any
-/// other request.
+/// Responds to the preflight of an allowed origin for a path that takes these methods. Returns
+/// `None` for any other request.
 pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
     if request.method() != Method::OPTIONS
         || !request
@@ -57,6 +62,7 @@ pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option
         return None;
     }
     allowed_origin(node, request, false)?;
+
     let mut headers = HeaderMap::new();
     headers.insert(
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -64,11 +70,14 @@ pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option
     );
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);
     // A `*` would not cover `Authorization`.
-    if let Some(asked) = request
+    if let Some(requested_headers) = request
         .headers()
         .get(header::ACCESS_CONTROL_REQUEST_HEADERS)
     {
-        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+        headers.insert(
+            header::ACCESS_CONTROL_ALLOW_HEADERS,
+            requested_headers.clone(),
+        );
     }
     Some((StatusCode::NO_CONTENT, headers).into_response())
 }

@@ -55,13 +55,15 @@ pub struct OutcomeOverride {
 /// handler has panicked.
 pub(super) struct RequestTracker<'r> {
     node: &'r Node,
-    row: &'r RouteEntry,
+    entry: &'r RouteEntry,
     started: Instant,
-    /// `None` for console users. Their refusals need no counting, because they see the error page.
+    /// This is `None` for console users. Their refusals need no counting, because they see the
+    /// error page.
     summary: Option<RequestSummary>,
     /// The app has sent this request. The device's call of the app already counts as traffic.
     is_nested: bool,
-    /// Anybody can be a visitor, so their own errors raise no alarm.
+    /// A visitor has sent this request. Anybody can be a visitor, so their own errors raise no
+    /// alarm.
     is_of_visitor: bool,
     is_finished: bool,
     /// The time that the request has waited for admission (a free request slot).
@@ -96,6 +98,7 @@ impl Activity {
             None if self.name == ROUTED_REQUESTS => routes::NAME,
             None => "",
         };
+
         let token = if let PresentedCredential::Token(name) = &summary.credential {
             name
         } else {
@@ -162,6 +165,7 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
     let Some(bearer) = &peer::token(request.headers()) else {
         return;
     };
+
     let caller = match fleets::is_device_token(bearer) {
         true => node.fleets.admit(bearer, None).ok(),
         false => node.access.caller_of(bearer, None).ok(),
@@ -196,10 +200,10 @@ fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t>
 }
 
 impl<'r> RequestTracker<'r> {
-    pub(super) fn new(node: &'r Node, row: &'r RouteEntry, started: Instant) -> Self {
+    pub(super) fn new(node: &'r Node, entry: &'r RouteEntry, started: Instant) -> Self {
         Self {
             node,
-            row,
+            entry,
             started,
             summary: None,
             is_nested: false,
@@ -218,14 +222,14 @@ impl<'r> RequestTracker<'r> {
             .extensions()
             .get::<Peer>()
             .and_then(|peer| peer.ip());
-        let is_for_devices = is_for_devices(self.row.route.need);
+        let is_for_devices = is_for_devices(self.entry.route.need);
         if is_for_devices && let Some(caller) = caller {
             self.node.clients.record_request(caller);
         }
 
         let is_program = is_for_devices
             || request.headers().contains_key(header::AUTHORIZATION)
-            || (self.row.activity.is_some() && from.is_none());
+            || (self.entry.activity.is_some() && from.is_none());
         if is_program {
             self.summarize(
                 request,
@@ -237,7 +241,7 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Like [`Self::identify_token`], for a request of the app.
+    /// Records the sender like [`Self::identify`], for a request of the app.
     pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
         self.is_nested = true;
         self.is_of_visitor = app
@@ -247,7 +251,7 @@ impl<'r> RequestTracker<'r> {
         self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
     }
 
-    /// Like [`Self::identify`], for a call from the app's pages.
+    /// Records the sender like [`Self::identify`], for a call from the app's pages.
     pub(super) fn identify_browser(&mut self, request: &Request, caller: &WebCaller) {
         self.is_of_visitor = matches!(caller, WebCaller::Visitor { .. });
         let label = if self.is_of_visitor { VISITORS } else { USERS };
@@ -266,7 +270,7 @@ impl<'r> RequestTracker<'r> {
     ) {
         let is_head = request.method() == Method::HEAD;
         self.summary = Some(RequestSummary {
-            route: self.row.route,
+            route: self.entry.route,
             uri: request.uri().clone(),
             is_head,
             credential,
@@ -286,7 +290,7 @@ impl<'r> RequestTracker<'r> {
         if !self.is_nested && !response.status().is_success() && !is_visitors_error {
             refusals::count(self.node, summary, response);
         }
-        if let Some(activity) = &self.row.activity {
+        if let Some(activity) = &self.entry.activity {
             self.count_outcome(activity, summary, response, took);
         }
     }
@@ -296,7 +300,7 @@ impl<'r> RequestTracker<'r> {
             return;
         }
 
-        let route = self.row.route;
+        let route = self.entry.route;
         self.node
             .telemetry
             .record_response(route.operation, status.as_u16(), took);
@@ -423,29 +427,33 @@ impl<'r> RequestTracker<'r> {
     }
 
     fn record_slow_request(&self, outcome: &Outcome<'_>, took: Duration) {
-        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let is_same_series = |it: &Series| {
-            [&it.activity, &it.object, &it.token, &it.result]
-                == [
-                    outcome.activity,
-                    outcome.object,
-                    outcome.token,
-                    outcome.result,
-                ]
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let is_same_series = |series: &Series| {
+            [
+                &series.activity,
+                &series.object,
+                &series.token,
+                &series.result,
+            ] == [
+                outcome.activity,
+                outcome.object,
+                outcome.token,
+                outcome.result,
+            ]
         };
 
-        let admission_us = us(self.admission_time.min(took));
+        let admission_us = micros(self.admission_time.min(took));
         self.node
             .outcomes
             .extremes
-            .note_slow(us(took), is_same_series, || SlowRequest {
+            .note_slow(micros(took), is_same_series, || SlowRequest {
                 at: WallTime::now().rfc3339(),
                 machine: self.node.cluster.who.name.clone(),
                 series: outcome.series(),
-                time_us: us(took),
+                time_us: micros(took),
                 admission_us,
-                body_us: us(self.body_time),
-                work_us: us(took).saturating_sub(admission_us + us(self.body_time)),
+                body_us: micros(self.body_time),
+                work_us: micros(took).saturating_sub(admission_us + micros(self.body_time)),
             });
     }
 }
@@ -460,7 +468,7 @@ impl Drop for RequestTracker<'_> {
             self.count_latency(StatusCode::INTERNAL_SERVER_ERROR, self.started.elapsed());
         }
 
-        let (Some(activity), Some(summary)) = (&self.row.activity, &self.summary) else {
+        let (Some(activity), Some(summary)) = (&self.entry.activity, &self.summary) else {
             return;
         };
         if std::thread::panicking() {
@@ -481,8 +489,8 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // The slowest calls are those that the client gives up on. Other routes may have waited at
-        // its request.
+        // The slowest app calls are those that the client gives up on, so they are recorded too. On
+        // other routes the client may have requested the wait.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.took = self.started.elapsed();
             if self.node.outcomes.extremes.may_be_slow(outcome.took) {

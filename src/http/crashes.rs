@@ -10,10 +10,11 @@ use ringfort_proto::diagnostics::search::CrashSearch;
 
 pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "regex"];
 
-/// An empty parameter counts as absent. An error names the invalid one.
+/// Parses the filter. An empty parameter counts as absent, and an error names the invalid
+/// parameter.
 pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
     let bad = |detail: String| Problem::bad_request("bad_parameter", detail);
-    let given = |name: &'static str| {
+    let parameter = |name: &'static str| {
         Ok::<_, Problem>(
             query
                 .text(name)?
@@ -21,19 +22,21 @@ pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
                 .filter(|text| !text.is_empty()),
         )
     };
-    let kind = given("kind")?.map(|kind| {
+
+    let kind = parameter("kind")?.map(|kind| {
         let known = Kind::ALL.map(Kind::name).join(", ");
         Kind::parse(kind).ok_or_else(|| bad(format!("`kind` is none of {known}")))
     });
     let owned = |text: Option<&str>| text.map(str::to_owned);
     let search = CrashSearch {
-        text: owned(given("text")?),
-        regex: owned(given("regex")?),
+        text: owned(parameter("text")?),
+        regex: owned(parameter("regex")?),
     };
     Filter::new(&search).map_err(|error| bad(error.to_string()))?;
+
     Ok(CrashQuery {
         kind: kind.transpose()?,
-        node: owned(given("node")?),
+        node: owned(parameter("node")?),
         since_ms: logs::period(query, "since")?.map(|since| since.first_ms),
         until_ms: logs::period(query, "until")?.map(|until| until.last_ms),
         search,
@@ -50,7 +53,7 @@ mod tests {
 
     #[test]
     fn what_is_given_is_read_and_what_is_no_such_thing_is_named() {
-        let asked = |query: &str| {
+        let parse = |query: &str| {
             let uri = format!("/crashes?{query}").parse().unwrap();
             read(
                 &Query::parse(&uri, &super::PARAMETERS)
@@ -59,21 +62,21 @@ mod tests {
             )
         };
         let all =
-            asked("kind=panic&node=n2&since=2026-11-29&until=2026-11-29&text=%20slow%20&regex=a.b")
+            parse("kind=panic&node=n2&since=2026-11-29&until=2026-11-29&text=%20slow%20&regex=a.b")
                 .unwrap();
         assert_eq!(
             (all.kind, all.node.as_deref(), all.search.text.as_deref()),
             (Some(Kind::Panic), Some("n2"), Some("slow"))
         );
         assert_eq!(all.until_ms.unwrap() - all.since_ms.unwrap(), DAY_MS - 1);
-        assert!(asked("kind=&text=&regex=").unwrap().search.text.is_none());
-        for (bad, says) in [
+        assert!(parse("kind=&text=&regex=").unwrap().search.text.is_none());
+        for (bad, expected) in [
             ("kind=x", "`kind`"),
             ("since=x", "`since`"),
             ("regex=(", "`regex`"),
             ("until=x", "`until`"),
         ] {
-            assert!(asked(bad).unwrap_err().detail.contains(says), "{bad}");
+            assert!(parse(bad).unwrap_err().detail.contains(expected), "{bad}");
         }
     }
 }

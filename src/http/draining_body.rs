@@ -1,6 +1,6 @@
-//! The body of an HTTP/2 request, which is read on for a moment after its handler has dropped it.
-//! h2 would otherwise reset the stream after the response, and curl 7.88 loses a response that a
-//! reset follows.
+//! Keeps reading the body of an HTTP/2 request for a moment after its handler has dropped it. h2
+//! would otherwise reset the stream after the response, and curl 7.88 loses a response that a reset
+//! follows.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use ringfort_base::limits::LINGER_TIMEOUT;
 use ringfort_runtime::worker;
 
-/// Empty only while it is dropped.
+/// A request body that drains itself when dropped. The option is empty only during the drop.
 pub struct DrainingBody(Option<Incoming>);
 
 impl DrainingBody {

@@ -2,24 +2,26 @@
 
 use axum::http::{HeaderMap, header};
 
-/// Whether `If-Match` is given and names only other versions; compared strongly (RFC 9110 §13.1.1).
-pub fn is_excluded(request: &HeaderMap, etag: &[u8]) -> bool {
-    let lists = request.get_all(header::IF_MATCH).iter();
-    let mut wanted = lists
+/// Whether `If-Match` is present and names only other versions. The comparison is strong (RFC 9110
+/// §13.1.1).
+pub fn is_excluded(headers: &HeaderMap, etag: &[u8]) -> bool {
+    let lists = headers.get_all(header::IF_MATCH).iter();
+    let mut tags = lists
         .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii);
-    request.contains_key(header::IF_MATCH) && !wanted.any(|wanted| wanted == b"*" || wanted == etag)
+    headers.contains_key(header::IF_MATCH) && !tags.any(|tag| tag == b"*" || tag == etag)
 }
 
-/// Whether `If-None-Match`, a list or `*`, names this ETag; compared weakly (RFC 9110 §13.1.2).
-pub fn is_known(request: &HeaderMap, etag: &[u8]) -> bool {
-    let fits =
-        |known: &str| known == "*" || known.strip_prefix("W/").unwrap_or(known).as_bytes() == etag;
-    let lists = request
+/// Whether `If-None-Match`, a list or `*`, names this ETag. The comparison is weak (RFC 9110
+/// §13.1.2).
+pub fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
+    let is_match =
+        |tag: &str| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag;
+    let lists = headers
         .get_all(header::IF_NONE_MATCH)
         .iter()
         .filter_map(|list| list.to_str().ok());
     lists
         .flat_map(|list| list.split(','))
-        .any(|known| fits(known.trim()))
+        .any(|tag| is_match(tag.trim()))
 }

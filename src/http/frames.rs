@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
-/// PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_EVERY` before its
+/// PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_WINDOW` before its
 /// connection is closed. Each costs a reply and requests nothing. A normal client sends one every
 /// few seconds. A proxy sends one with each request that it cancels, which is about 1,300 if it
 /// cancels all streams every second. A flood is a hundred thousand.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
-const H2_CONTROL_FRAMES_EVERY: Duration = Duration::from_secs(10);
+const H2_CONTROL_FRAMES_WINDOW: Duration = Duration::from_secs(10);
 
+/// The size of a frame's head:
+///
 /// ```text
 /// length (3) ‖ type (1) ‖ flags (1) ‖ stream (4)
 /// ```
@@ -21,9 +23,9 @@ const HEAD_BYTES: usize = 9;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 
-/// Set in the frame's stream id. Neither kind belongs to a stream, so this causes a connection
-/// error.
-const SPOILT: u8 = 1;
+/// This bit is set in the stream id to corrupt a frame. PING and SETTINGS belong to no stream, so
+/// it causes a connection error.
+const CORRUPT_BIT: u8 = 1;
 
 /// Follows the bytes of one connection, starting after the preface.
 #[derive(Debug, Default)]
@@ -32,15 +34,15 @@ pub struct Frames {
     head_len: usize,
     /// Bytes of the payload that are still to come.
     payload_left: usize,
-    count: Count,
-    over: bool,
+    counter: FrameCounter,
+    is_over_limit: bool,
 }
 
 impl Frames {
     /// Scans incoming bytes, and corrupts the first frame over the limit.
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
-        while !rest.is_empty() && !self.over {
+        while !rest.is_empty() && !self.is_over_limit {
             let used = if self.payload_left > 0 {
                 self.skip(rest.len())
             } else {
@@ -52,54 +54,57 @@ impl Frames {
         }
     }
 
-    fn skip(&mut self, here: usize) -> usize {
-        let used = self.payload_left.min(here);
+    fn skip(&mut self, available: usize) -> usize {
+        let used = self.payload_left.min(available);
         self.payload_left -= used;
         used
     }
 
     fn read_head(&mut self, rest: &mut [u8]) -> usize {
         let used = (HEAD_BYTES - self.head_len).min(rest.len());
-        let Some(here) = rest.get_mut(..used) else {
+        let Some(head_part) = rest.get_mut(..used) else {
             return used;
         };
-        if let Some(to) = self.head.get_mut(self.head_len..self.head_len + used) {
-            to.copy_from_slice(here);
+        if let Some(target) = self.head.get_mut(self.head_len..self.head_len + used) {
+            target.copy_from_slice(head_part);
         }
         self.head_len += used;
         if self.head_len < HEAD_BYTES {
             return used;
         }
+
         self.head_len = 0;
         let [a, b, c, kind, ..] = self.head;
         self.payload_left = usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
-        if matches!(kind, SETTINGS | PING) && self.count.is_too_many(time::mono()) {
-            self.over = true;
-            if let Some(last) = here.last_mut() {
-                *last |= SPOILT;
+
+        if matches!(kind, SETTINGS | PING) && self.counter.is_too_many(time::mono()) {
+            self.is_over_limit = true;
+            if let Some(last) = head_part.last_mut() {
+                *last |= CORRUPT_BIT;
             }
         }
         used
     }
 }
 
-/// The frames in the current window.
+/// Counts the control frames in the current time window.
 #[derive(Debug, Default)]
-struct Count {
+struct FrameCounter {
     since: Option<Instant>,
     frames: u32,
 }
 
-impl Count {
-    /// Counts one frame.
+impl FrameCounter {
+    /// Counts one frame, and returns whether it exceeds the limit.
     fn is_too_many(&mut self, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
-        if now.saturating_duration_since(since) >= H2_CONTROL_FRAMES_EVERY {
+        if now.saturating_duration_since(since) >= H2_CONTROL_FRAMES_WINDOW {
             *self = Self {
                 since: Some(now),
                 frames: 0,
             };
         }
+
         self.frames += 1;
         self.frames > H2_CONTROL_FRAMES_MAX
     }
@@ -111,7 +116,9 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{Count, Frames, H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX, PING, SETTINGS};
+    use super::{
+        FrameCounter, Frames, H2_CONTROL_FRAMES_MAX, H2_CONTROL_FRAMES_WINDOW, PING, SETTINGS,
+    };
     use ringfort_base::time;
 
     const DATA: u8 = 0;
@@ -150,9 +157,9 @@ mod tests {
 
     #[test]
     fn frames_that_ask_for_something_and_what_is_in_them_are_left_alone() {
-        let looks_like_pings = frame(PING, b"a frame!").repeat(MAX + 10);
+        let embedded_pings = frame(PING, b"a frame!").repeat(MAX + 10);
         let other = [
-            frame(DATA, &looks_like_pings),
+            frame(DATA, &embedded_pings),
             frame(HEADERS, &[]).repeat(3 * MAX),
         ]
         .concat();
@@ -170,17 +177,17 @@ mod tests {
 
     #[test]
     fn who_pings_now_and_then_does_so_for_ever() {
-        let mut count = Count::default();
+        let mut counter = FrameCounter::default();
         let mut now = time::mono();
         for _ in 0..10 * MAX {
-            assert!(!count.is_too_many(now));
+            assert!(!counter.is_too_many(now));
             now += Duration::from_millis(100);
         }
         // The limit resets with each window.
         for _ in 0..3 {
-            now += H2_CONTROL_FRAMES_EVERY;
-            assert!((0..MAX).all(|_| !count.is_too_many(now)));
-            assert!(count.is_too_many(now));
+            now += H2_CONTROL_FRAMES_WINDOW;
+            assert!((0..MAX).all(|_| !counter.is_too_many(now)));
+            assert!(counter.is_too_many(now));
         }
     }
 

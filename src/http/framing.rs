@@ -4,16 +4,16 @@
 //! other boundaries. This module corrupts an ambiguous request before hyper reads it, so hyper
 //! answers 400 and closes.
 
-/// Bytes kept of a line: more than the longest name and number that matter.
+/// This many bytes of a line are kept, which is more than the longest name and number that matter.
 pub(super) const LINE_BYTES: usize = 64;
 
 /// The byte that overwrites an ambiguous line. It is never valid in a head or a chunk size.
-const SPOILT: u8 = 0;
+const CORRUPT_BYTE: u8 = 0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Before a request: empty lines are skipped (RFC 9112 §2.2).
-    Before,
+enum FramingState {
+    /// No request has begun, so empty lines are skipped (RFC 9112 §2.2).
+    BetweenRequests,
     Head,
     Body(u64),
     ChunkSize,
@@ -21,13 +21,13 @@ enum State {
     ChunkEnd,
     Trailers,
     /// A request was corrupted, and the connection ends.
-    Over,
+    Corrupted,
 }
 
 /// Follows the bytes of one connection.
 #[derive(Debug)]
 pub struct Framing {
-    state: State,
+    state: FramingState,
     /// The start of the current line.
     line: Vec<u8>,
     line_len: usize,
@@ -40,7 +40,7 @@ pub struct Framing {
 impl Default for Framing {
     fn default() -> Self {
         Self {
-            state: State::Before,
+            state: FramingState::BetweenRequests,
             line: Vec::new(),
             line_len: 0,
             last: 0,
@@ -57,18 +57,26 @@ impl Framing {
     /// Scans incoming bytes, and corrupts the first ambiguous line.
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
-        while !rest.is_empty() && self.state != State::Over {
+        while !rest.is_empty() && self.state != FramingState::Corrupted {
             let used = match self.state {
-                State::Body(left) => self.skip(left, rest.len(), State::Body, State::Before),
-                State::ChunkData(left) => {
-                    self.skip(left, rest.len(), State::ChunkData, State::ChunkEnd)
-                }
-                State::Before
-                | State::Head
-                | State::ChunkSize
-                | State::ChunkEnd
-                | State::Trailers => self.read_line(rest),
-                State::Over => return,
+                FramingState::Body(left) => self.skip(
+                    left,
+                    rest.len(),
+                    FramingState::Body,
+                    FramingState::BetweenRequests,
+                ),
+                FramingState::ChunkData(left) => self.skip(
+                    left,
+                    rest.len(),
+                    FramingState::ChunkData,
+                    FramingState::ChunkEnd,
+                ),
+                FramingState::BetweenRequests
+                | FramingState::Head
+                | FramingState::ChunkSize
+                | FramingState::ChunkEnd
+                | FramingState::Trailers => self.read_line(rest),
+                FramingState::Corrupted => return,
             };
             rest = rest
                 .split_at_mut_checked(used)
@@ -78,13 +86,24 @@ impl Framing {
 
     /// Whether a request was corrupted.
     pub fn is_over(&self) -> bool {
-        self.state == State::Over
+        self.state == FramingState::Corrupted
     }
 
-    fn skip(&mut self, left: u64, here: usize, more: fn(u64) -> State, then: State) -> usize {
-        let used = usize::try_from(left).unwrap_or(usize::MAX).min(here);
+    /// Skips up to `left` bytes of a body or chunk, and returns how many it has skipped.
+    fn skip(
+        &mut self,
+        left: u64,
+        available: usize,
+        unfinished: fn(u64) -> FramingState,
+        finished: FramingState,
+    ) -> usize {
+        let used = usize::try_from(left).unwrap_or(usize::MAX).min(available);
         let left = left.saturating_sub(used as u64);
-        self.state = if left == 0 { then } else { more(left) };
+        self.state = if left == 0 {
+            finished
+        } else {
+            unfinished(left)
+        };
         used
     }
 
@@ -92,11 +111,12 @@ impl Framing {
     fn read_line(&mut self, rest: &mut [u8]) -> usize {
         let end = rest.iter().position(|byte| *byte == b'\n');
         let line = rest.get(..end.unwrap_or(rest.len())).unwrap_or_default();
-        let room = LINE_BYTES.saturating_sub(self.line.len());
+        let capacity = LINE_BYTES.saturating_sub(self.line.len());
         self.line
-            .extend_from_slice(line.get(..room.min(line.len())).unwrap_or_default());
+            .extend_from_slice(line.get(..capacity.min(line.len())).unwrap_or_default());
         self.line_len += line.len();
         self.last = line.last().copied().unwrap_or(self.last);
+
         let Some(end) = end else { return rest.len() };
         let ended = if self.last == b'\r' {
             self.end_of_line()
@@ -112,10 +132,11 @@ impl Framing {
                 0
             };
             if let Some(byte) = rest.get_mut(at) {
-                *byte = SPOILT;
+                *byte = CORRUPT_BYTE;
             }
-            self.state = State::Over;
+            self.state = FramingState::Corrupted;
         }
+
         self.line.clear();
         (self.line_len, self.last) = (0, 0);
         end + 1
@@ -124,50 +145,56 @@ impl Framing {
     fn end_of_line(&mut self) -> Result<(), Ambiguous> {
         let is_empty = self.line_len == 1;
         match self.state {
-            State::Before if is_empty => {}
-            State::Before => {
+            FramingState::BetweenRequests if is_empty => {}
+            FramingState::BetweenRequests => {
                 (self.length, self.chunked) = (None, false);
-                self.state = State::Head;
+                self.state = FramingState::Head;
             }
-            State::Head if is_empty => {
+            FramingState::Head if is_empty => {
                 self.state = match (self.chunked, self.length) {
-                    (true, _) => State::ChunkSize,
-                    (false, Some(length)) if length > 0 => State::Body(length),
-                    (false, _) => State::Before,
+                    (true, _) => FramingState::ChunkSize,
+                    (false, Some(length)) if length > 0 => FramingState::Body(length),
+                    (false, _) => FramingState::BetweenRequests,
                 };
             }
-            State::Head => self.field()?,
-            State::ChunkSize => {
+            FramingState::Head => self.check_field()?,
+            FramingState::ChunkSize => {
                 self.state = match chunk_size(&self.line)? {
-                    0 => State::Trailers,
-                    size => State::ChunkData(size),
+                    0 => FramingState::Trailers,
+                    size => FramingState::ChunkData(size),
                 };
             }
-            State::ChunkEnd if is_empty => self.state = State::ChunkSize,
-            State::ChunkEnd => return Err(Ambiguous),
-            State::Trailers if is_empty => self.state = State::Before,
-            State::Trailers | State::Body(_) | State::ChunkData(_) | State::Over => {}
+            FramingState::ChunkEnd if is_empty => self.state = FramingState::ChunkSize,
+            FramingState::ChunkEnd => return Err(Ambiguous),
+            FramingState::Trailers if is_empty => self.state = FramingState::BetweenRequests,
+            FramingState::Trailers
+            | FramingState::Body(_)
+            | FramingState::ChunkData(_)
+            | FramingState::Corrupted => {}
         }
         Ok(())
     }
 
     /// Handles a header field. Only the two that give the body's length matter.
-    fn field(&mut self) -> Result<(), Ambiguous> {
+    fn check_field(&mut self) -> Result<(), Ambiguous> {
         let Some(colon) = self.line.iter().position(|byte| *byte == b':') else {
             return Ok(());
         };
         let (name, value) = self.line.split_at_checked(colon).unwrap_or_default();
         let name = name.trim_ascii();
         let value = value.get(1..).unwrap_or_default().trim_ascii();
+
         let is_length = name.eq_ignore_ascii_case(b"content-length");
         let is_coding = name.eq_ignore_ascii_case(b"transfer-encoding");
         if !is_length && !is_coding {
             return Ok(());
         }
+
         let first = self.length.is_none() && !self.chunked;
         if !first || self.line_len > LINE_BYTES {
             return Err(Ambiguous);
         }
+
         if is_coding {
             self.chunked = true;
             return if value.eq_ignore_ascii_case(b"chunked") {
@@ -176,7 +203,7 @@ impl Framing {
                 Err(Ambiguous)
             };
         }
-        self.length = Some(number(value, 10).ok_or(Ambiguous)?);
+        self.length = Some(parse_number(value, 10).ok_or(Ambiguous)?);
         Ok(())
     }
 }
@@ -187,17 +214,22 @@ fn chunk_size(line: &[u8]) -> Result<u64, Ambiguous> {
         .take_while(|byte| byte.is_ascii_hexdigit())
         .count();
     let (size, rest) = line.split_at_checked(digits).unwrap_or_default();
+
     // An extension may follow.
     if !matches!(rest.first(), Some(b'\r' | b';' | b' ' | b'\t')) {
         return Err(Ambiguous);
     }
-    number(size, 16).ok_or(Ambiguous)
+    parse_number(size, 16).ok_or(Ambiguous)
 }
 
-/// Digits only: no sign, no space, no list.
-fn number(digits: &[u8], radix: u32) -> Option<u64> {
+/// Parses a number that consists of digits only, without a sign, a space or a list.
+fn parse_number(digits: &[u8], radix: u32) -> Option<u64> {
     let only_digits = digits.iter().all(|byte| char::from(*byte).is_digit(radix));
-    let text = std::str::from_utf8(digits).ok().filter(|_| only_digits)?;
+    if !only_digits {
+        return None;
+    }
+
+    let text = std::str::from_utf8(digits).ok()?;
     u64::from_str_radix(text, radix).ok()
 }
 
@@ -205,10 +237,10 @@ fn number(digits: &[u8], radix: u32) -> Option<u64> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{Framing, State};
+    use super::{Framing, FramingState};
 
     /// Whether anything is corrupted if the bytes arrive in pieces of this size.
-    fn spoilt(text: &str, piece: usize) -> bool {
+    fn is_corrupted(text: &str, piece: usize) -> bool {
         let mut framing = Framing::default();
         let mut bytes = text.as_bytes().to_vec();
         bytes
@@ -216,10 +248,10 @@ mod tests {
             .for_each(|piece| framing.inspect(piece));
         assert_eq!(
             bytes != text.as_bytes(),
-            framing.state == State::Over,
+            framing.state == FramingState::Corrupted,
             "{text:?}"
         );
-        framing.state == State::Over
+        framing.state == FramingState::Corrupted
     }
 
     fn requests() -> Vec<String> {
@@ -237,7 +269,7 @@ mod tests {
     fn what_is_clear_is_left_alone_however_it_arrives() {
         let all: String = requests().concat();
         for piece in 1..80 {
-            assert!(!spoilt(&all, piece), "in pieces of {piece}");
+            assert!(!is_corrupted(&all, piece), "in pieces of {piece}");
         }
     }
 
@@ -270,7 +302,10 @@ mod tests {
             for before in ["".to_owned(), requests().concat()] {
                 let text = format!("{before}POST / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
                 for piece in [1, 2, 7, 4096] {
-                    assert!(spoilt(&text, piece), "{fields:?} in pieces of {piece}");
+                    assert!(
+                        is_corrupted(&text, piece),
+                        "{fields:?} in pieces of {piece}"
+                    );
                 }
             }
         }
@@ -285,7 +320,7 @@ mod tests {
             piece in 1_usize..20,
         ) {
             let text = parts.concat();
-            prop_assert_eq!(spoilt(&text, piece), spoilt(&text, 4096));
+            prop_assert_eq!(is_corrupted(&text, piece), is_corrupted(&text, 4096));
         }
     }
 }

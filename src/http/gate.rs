@@ -17,7 +17,7 @@ use ringfort_apps::host::NestedCaller;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
-use crate::admission::Held;
+use crate::admission::RequestPermits;
 use crate::count::{self, RequestTracker};
 use crate::peer::{self, Peer, bearer};
 use crate::problem::Problem;
@@ -43,11 +43,12 @@ const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// Milliseconds since the node's last contact with the control group. Sent only if that is too long
-/// ago.
+/// This header has the milliseconds since the node's last contact with the control group. It is
+/// sent only if that is too long ago.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
-/// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
+/// This header lists where a device should go instead: URLs of nodes that serve, separated by
+/// commas, the best first.
 const NODES_HEADER: HeaderName = HeaderName::from_static("ringfort-nodes");
 
 #[derive(Clone)]
@@ -71,24 +72,24 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
         return no_such_path(&gate, &request);
     };
-    let Some(row) = gate.table.find(request.method(), matched.as_str()) else {
+    let Some(entry) = gate.table.find(request.method(), matched.as_str()) else {
         return method_not_allowed(&gate, matched.as_str(), &request);
     };
-    gate.admit_and_run(row, started, request, |request| next.run(request))
+    gate.admit_and_run(entry, started, request, |request| next.run(request))
         .await
 }
 
 impl Gate {
-    /// Like [`enter`], for a request that bypasses the router.
+    /// Handles a request like [`enter`], but bypasses the router.
     pub(super) fn enter_directly<'g>(
         &'g self,
-        row: &'g RouteEntry,
+        entry: &'g RouteEntry,
         request: Request,
         handler: DirectHandler,
     ) -> BoxFuture<'g, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => Box::pin(self.admit_and_run(row, started, request, move |request| {
+            Ok(()) => Box::pin(self.admit_and_run(entry, started, request, move |request| {
                 handler(self.node.clone(), request)
             })),
             Err(problem) => Box::pin(std::future::ready(wrong_host_response(problem))),
@@ -98,21 +99,21 @@ impl Gate {
     /// Admits the caller, runs the handler and counts the response.
     async fn admit_and_run<F: Future<Output = Response>>(
         &self,
-        row: &RouteEntry,
+        entry: &RouteEntry,
         started: Instant,
         mut request: Request,
         run: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
-        let route = row.route;
-        let mut count = RequestTracker::new(&gate.node, row, started);
+        let route = entry.route;
+        let mut tracker = RequestTracker::new(&gate.node, entry, started);
         if let Some(NestedCaller(caller)) = request.extensions().get() {
-            count.identify_app(&request, caller);
+            tracker.identify_app(&request, caller);
             let mut response = match admit_app_request(&mut request, route) {
                 Ok(()) => run(request).await,
                 Err(problem) => problem.into_response(),
             };
-            count.finish(&mut response, Duration::ZERO);
+            tracker.finish(&mut response, Duration::ZERO);
             return response;
         }
 
@@ -122,15 +123,16 @@ impl Gate {
             .extensions()
             .get::<Peer>()
             .and_then(|peer| peer.ip());
+
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
         let (slot_need, admitted) = if let Some(caller) = request.extensions().get::<WebCaller>() {
             // The web port has checked this caller.
-            count.identify_browser(&request, caller);
+            tracker.identify_browser(&request, caller);
             (Ok(SlotNeed::Required), false)
         } else {
             let slot_need = admit(&gate.node, &mut request, route, &mut waited).await;
-            count.identify(&request);
+            tracker.identify(&request);
             let admitted = slot_need.is_ok();
             (slot_need, admitted)
         };
@@ -149,25 +151,27 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
-                (count.admission_time, count.body_time) =
-                    slot.map(Held::release).unwrap_or_default();
+                (tracker.admission_time, tracker.body_time) =
+                    slot.map(RequestPermits::release).unwrap_or_default();
+
                 if let Some(pending) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
-                    count.is_long_poll = true;
+                    tracker.is_long_poll = true;
                     response = pending.await;
                     waited = began.elapsed();
                 }
+
                 if let Some(share) = share {
-                    response = admission::meter_answer(&share, route, response);
+                    response = admission::meter_response(&share, route, response);
                 }
                 admission::download::guard(&gate.node, credential, response)
             }
-            Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
+            Err(problem) => (entry.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
 
         add_headers(&gate.node, route, (from, admitted), &mut response);
-        count.finish(&mut response, waited);
+        tracker.finish(&mut response, waited);
         response
     }
 }
@@ -189,7 +193,7 @@ fn add_headers(
 
 /// Whether a request needs one of the node's request slots.
 enum SlotNeed {
-    /// Needs no slot: the route is public, or the request came through the control socket.
+    /// The route is public, or the request came through the control socket.
     Exempt,
     Required,
 }
@@ -255,14 +259,7 @@ async fn admit(
         }
     };
 
-    let allowed = caller
-        .check(need)
-        .map_err(|error| Problem::from(error).quoting_nothing());
-    let allowed =
-        allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
-    let allowed = allowed.and_then(|()| {
-        reach::check_rows_in_path(node, &caller, route.need, route.touches, request.uri())
-    });
+    let allowed = check_rights(node, &caller, need, route, request);
     let authorized = match allowed {
         Ok(()) => node
             .control
@@ -285,6 +282,21 @@ async fn admit(
     } else {
         SlotNeed::Required
     })
+}
+
+/// Checks that the caller has the rights in `need`, and may reach the data that the request names.
+fn check_rights(
+    node: &Node,
+    caller: &Caller,
+    need: Need,
+    route: &Route,
+    request: &Request,
+) -> Result<(), Problem> {
+    caller
+        .check(need)
+        .map_err(|error| Problem::from(error).quoting_nothing())?;
+    reach::check(caller, route.need, route.touches, request.uri())?;
+    reach::check_rows_in_path(node, caller, route.need, route.touches, request.uri())
 }
 
 /// Authorizes a request that the app sends to its own node. It takes no request slot, because the
@@ -399,7 +411,7 @@ fn identify(
             return node
                 .fleets
                 .admit(bearer, from)
-                .map_err(|why| device_refusal(node, why));
+                .map_err(|reason| device_refusal(node, reason));
         }
         return node
             .access
@@ -439,9 +451,9 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 }
 
 /// The refusal for a device that is not admitted.
-pub fn device_refusal(node: &Node, why: ShutOut) -> Problem {
-    match why {
-        ShutOut::Invalid(why) => reject_credential(node, BadToken::Unknown, &why),
+pub fn device_refusal(node: &Node, reason: ShutOut) -> Problem {
+    match reason {
+        ShutOut::Invalid(reason) => reject_credential(node, BadToken::Unknown, &reason),
         ShutOut::Blocked => Problem::new(
             StatusCode::UNAUTHORIZED,
             "device_blocked",

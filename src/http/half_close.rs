@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use ringfort_base::limits::LINGER_TIMEOUT;
 
-/// Long enough for TCP to resend a lost FIN, and shorter than the usual timeouts of clients.
+/// An end of input within this time is a half-close. It is long enough for TCP to resend a lost
+/// FIN, and shorter than the usual timeouts of clients.
 const WINDOW: Duration = Duration::from_millis(500);
 
-/// How long the request may still run, if the input ended `silence` after its last byte. `None`:
-/// the client gave up.
-pub(super) fn patience(silence: Duration) -> Option<Duration> {
+/// Returns how long the request may still run, if the input ended `silence` after its last byte.
+/// Returns `None` if the client has given up.
+pub(super) fn grace_period(silence: Duration) -> Option<Duration> {
     (silence < WINDOW).then_some(LINGER_TIMEOUT)
 }

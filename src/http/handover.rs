@@ -17,14 +17,15 @@ use ringfort_base::memory;
 
 /// The environment variable that passes both ends to a child process.
 pub const LISTENERS: &str = "RINGFORT_LISTENERS";
-/// More than anyone configures. One message can carry 253 descriptors.
+/// The most listeners that are passed on, which is more than anyone configures. One message can
+/// carry 253 descriptors.
 const LISTENERS_MAX: usize = 64;
 
 /// The socket pair, open for as long as this process runs.
 pub struct Pair(OwnedFd, OwnedFd);
 
 impl Pair {
-    /// Creates a pair that child processes inherit. `None` if the system refuses.
+    /// Creates a pair that child processes inherit. Returns `None` if the system refuses.
     pub fn new() -> Option<Self> {
         let pair = socketpair(
             AddressFamily::UNIX,
@@ -32,7 +33,7 @@ impl Pair {
             SocketFlags::empty(),
             None,
         );
-        pair.ok().map(|(one, other)| Self(one, other))
+        pair.ok().map(|(sender, receiver)| Self(sender, receiver))
     }
 
     /// The value for [`LISTENERS`].
@@ -44,9 +45,9 @@ impl Pair {
         static PAIR: OnceLock<Option<Pair>> = OnceLock::new();
         let adopt = || {
             let names = std::env::var(LISTENERS).ok()?;
-            let (one, other) = names.split_once(',')?;
+            let (sender, receiver) = names.split_once(',')?;
             let end = |name: &str| memory::inherited_socket(name.parse().ok()?);
-            Some(Self(end(one)?, end(other)?))
+            Some(Self(end(sender)?, end(receiver)?))
         };
         PAIR.get_or_init(adopt).as_ref()
     }
@@ -58,14 +59,17 @@ pub fn leave(listeners: &[OwnedFd]) {
     let Some(pair) = Pair::inherited() else {
         return;
     };
+
     let fds: Vec<BorrowedFd<'_>> = listeners
         .iter()
         .take(LISTENERS_MAX)
         .map(AsFd::as_fd)
         .collect();
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
     let mut message = SendAncillaryBuffer::new(&mut space);
     message.push(SendAncillaryMessage::ScmRights(&fds));
+
     if let Err(error) = sendmsg(
         &pair.0,
         &[IoSlice::new(b"l")],
@@ -81,6 +85,7 @@ pub fn take() -> Vec<TcpListener> {
     let Some(pair) = Pair::inherited() else {
         return Vec::new();
     };
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
@@ -90,6 +95,7 @@ pub fn take() -> Vec<TcpListener> {
         &mut message,
         flags,
     );
+
     let fds = message.drain().filter_map(|part| {
         if let RecvAncillaryMessage::ScmRights(fds) = part {
             Some(fds)
@@ -98,5 +104,8 @@ pub fn take() -> Vec<TcpListener> {
         }
     });
     let listeners = fds.flatten().map(TcpListener::from).collect();
-    received.map_or_else(|_nothing| Vec::new(), |_byte| listeners)
+    match received {
+        Ok(_) => listeners,
+        Err(_) => Vec::new(),
+    }
 }

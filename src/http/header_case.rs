@@ -24,7 +24,7 @@ pub(super) fn spelling_of(name: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// Makes hyper use these spellings for a response that has it.
+/// Returns the response extension that makes hyper use these spellings.
 pub(super) async fn extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSION
@@ -32,23 +32,23 @@ pub(super) async fn extension() -> &'static Extensions {
         .await
 }
 
-/// hyper's map of spellings is private. It can only be passed on from a message that hyper has
-/// parsed.
+/// Lets hyper parse a sample response. Its map of spellings is private, so it can only be taken
+/// from a message that hyper has parsed.
 async fn parse_sample() -> Option<Extensions> {
     let sample = format!(
         "HTTP/1.1 200 OK\r\n{}\r\n",
         NAMES.map(|name| format!("{name}: 0\r\n")).concat()
     );
-    let (ours, mut theirs) = tokio::io::duplex(1024);
+    let (client_end, mut server_end) = tokio::io::duplex(1024);
     let (mut client, connection) = http1::Builder::new()
         .preserve_header_case(true)
-        .handshake(TokioIo::new(ours))
+        .handshake(TokioIo::new(client_end))
         .await
         .ok()?;
 
     let respond = async move {
-        theirs.read_u8().await?;
-        theirs.write_all(sample.as_bytes()).await
+        server_end.read_u8().await?;
+        server_end.write_all(sample.as_bytes()).await
     };
     let (response, ..) = tokio::join!(
         client.send_request(Request::new(Body::empty())),

@@ -18,30 +18,33 @@ use ringfort_node::Node;
 use ringfort_observe::alarm::rejections::{Fault, Rejection};
 
 /// The longest DNS name, plus a colon and five digits.
-const LETTERS_MAX: usize = 259;
+const HOST_BYTES_MAX: usize = 259;
 
 /// The host that a request names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Named<'r> {
-    /// No host: an old probe, never a browser.
+enum RequestHost<'r> {
+    /// The request names no host, which an old probe may do, but never a browser.
     Nobody,
-    One(&'r str),
-    /// A repeated field, two different hosts, or one that is not text.
+    Single(&'r str),
+    /// The request has a repeated field, two different hosts, or one that is not text.
     Unclear,
 }
 
 /// HTTP/2 names the host in the URI, HTTP/1 in a header, and a proxy's client in both.
-fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
+fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
     let mut fields = headers.get_all(header::HOST).iter();
     let field = fields.next().map(|value| value.to_str().ok());
     if fields.next().is_some() {
-        return Named::Unclear;
+        return RequestHost::Unclear;
     }
+
     match (uri.authority().map(Authority::as_str), field) {
-        (None, None) => Named::Nobody,
-        (None, Some(Some(host))) | (Some(host), None) => Named::One(host),
-        (Some(host), Some(Some(again))) if host.eq_ignore_ascii_case(again) => Named::One(host),
-        (_, Some(_)) => Named::Unclear,
+        (None, None) => RequestHost::Nobody,
+        (None, Some(Some(host))) | (Some(host), None) => RequestHost::Single(host),
+        (Some(host), Some(Some(header_host))) if host.eq_ignore_ascii_case(header_host) => {
+            RequestHost::Single(host)
+        }
+        (_, Some(_)) => RequestHost::Unclear,
     }
 }
 
@@ -62,29 +65,34 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
             from,
             counted: false,
         });
+
         if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");
         }
     })
 }
 
-/// [`check`] without a node. `is_called` recognises this machine's names.
-pub(super) fn check_by(request: &Request, is_called: impl Fn(&str) -> bool) -> Result<(), Problem> {
+/// Checks like [`check`], but without a node. `is_own_name` recognises this machine's names.
+pub(super) fn check_by(
+    request: &Request,
+    is_own_name: impl Fn(&str) -> bool,
+) -> Result<(), Problem> {
     if !matches!(request.extensions().get::<Peer>(), Some(Peer::Tcp(_))) {
         return Ok(());
     }
-    let said = match named(request.headers(), request.uri()) {
-        Named::Nobody => return Ok(()),
-        Named::One(host) if is_ours(host, is_called) => return Ok(()),
-        Named::One(host) if is_plausible(host) => {
+
+    let description = match request_host(request.headers(), request.uri()) {
+        RequestHost::Nobody => return Ok(()),
+        RequestHost::Single(host) if is_own_host(host, is_own_name) => return Ok(()),
+        RequestHost::Single(host) if is_plausible(host) => {
             format!("names `{host}` as its host, which is not this node")
         }
-        Named::One(_) | Named::Unclear => {
+        RequestHost::Single(_) | RequestHost::Unclear => {
             "does not name one host that could be this node".to_owned()
         }
     };
     let detail = format!(
-        "this request {said}; nothing was done; ask by an address or as `localhost`, or add the host's name to `names` \
+        "this request {description}; nothing was done; ask by an address or as `localhost`, or add the host's name to `names` \
          in the configuration and reload it"
     );
     Err(Problem::new(
@@ -95,7 +103,7 @@ pub(super) fn check_by(request: &Request, is_called: impl Fn(&str) -> bool) -> R
 }
 
 /// Whether a host, with its port or without, is an address, `localhost`, or one of our own.
-fn is_ours(host: &str, is_called: impl Fn(&str) -> bool) -> bool {
+fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     if let Some(rest) = host.strip_prefix('[') {
         let Some((address, port)) = rest.split_once(']') else {
             return false;
@@ -103,15 +111,16 @@ fn is_ours(host: &str, is_called: impl Fn(&str) -> bool) -> bool {
         return address.parse::<Ipv6Addr>().is_ok()
             && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port));
     }
+
     let (name, port) = host.split_once(':').unwrap_or((host, ""));
     // A trailing dot does not change the name.
     let name = name.strip_suffix('.').unwrap_or(name);
-    let known = || {
+    let is_known = || {
         name.parse::<Ipv4Addr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
-            || is_called(name)
+            || is_own_name(name)
     };
-    is_port(port) && !name.is_empty() && known()
+    is_port(port) && !name.is_empty() && is_known()
 }
 
 /// Any port is accepted, because it may be forwarded.
@@ -131,6 +140,7 @@ pub fn origin(node: &Node, parts: &Parts) -> String {
     } else {
         "http"
     };
+
     match peer.and(plausible(&parts.headers, &parts.uri)) {
         Some(host) => format!("{scheme}://{host}"),
         None => node
@@ -140,16 +150,16 @@ pub fn origin(node: &Node, parts: &Parts) -> String {
     }
 }
 
-/// The request's host with its port, if that is safe to put into a URL.
+/// Returns the request's host with its port, if that is safe to put into a URL.
 pub(super) fn plausible<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r str> {
-    let Named::One(host) = named(headers, uri) else {
+    let RequestHost::Single(host) = request_host(headers, uri) else {
         return None;
     };
     (is_plausible(host) && fits_into_url(host)).then_some(host)
 }
 
-/// An app fails if it cannot parse the URL of its request. The parser is slow, so the usual address
-/// skips it.
+/// Whether the host can be part of a URL. An app fails if it cannot parse the URL of its request.
+/// The parser is slow, so the usual IPv4 address with a port skips it.
 fn fits_into_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }
@@ -157,21 +167,21 @@ fn fits_into_url(host: &str) -> bool {
 /// Whether the text looks like a host. It comes from the client, and is inserted into pages and
 /// scripts.
 fn is_plausible(host: &str) -> bool {
-    let letter = |byte: u8| {
+    let is_host_byte = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
     };
-    (1..=LETTERS_MAX).contains(&host.len()) && host.bytes().all(letter)
+    (1..=HOST_BYTES_MAX).contains(&host.len()) && host.bytes().all(is_host_byte)
 }
 
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-    use super::{Named, is_ours, is_plausible, named};
+    use super::{RequestHost, is_own_host, is_plausible, request_host};
 
     #[test]
     fn only_addresses_and_names_of_our_own_are_ours() {
-        let ours = |host: &str| is_ours(host, |name| name.eq_ignore_ascii_case("n1"));
+        let ours = |host: &str| is_own_host(host, |name| name.eq_ignore_ascii_case("n1"));
         for host in [
             "127.0.0.1",
             "10.0.0.5:7480",
@@ -214,22 +224,22 @@ mod tests {
 
     #[test]
     fn a_host_is_named_once_or_twice_the_same() {
-        let said = |uri: &'static str, fields: &[&'static str]| {
+        let host_of = |uri: &'static str, fields: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for field in fields {
                 headers.append(header::HOST, HeaderValue::from_static(field));
             }
-            match named(&headers, &Uri::from_static(uri)) {
-                Named::One(host) => host.to_owned(),
-                other @ (Named::Nobody | Named::Unclear) => format!("{other:?}"),
+            match request_host(&headers, &Uri::from_static(uri)) {
+                RequestHost::Single(host) => host.to_owned(),
+                other @ (RequestHost::Nobody | RequestHost::Unclear) => format!("{other:?}"),
             }
         };
-        assert_eq!(said("/x", &[]), "Nobody");
-        assert_eq!(said("/x", &["a:1"]), "a:1");
-        assert_eq!(said("http://a:1/x", &[]), "a:1");
-        assert_eq!(said("http://a:1/x", &["A:1"]), "a:1");
-        assert_eq!(said("http://a:1/x", &["b"]), "Unclear");
-        assert_eq!(said("/x", &["a", "a"]), "Unclear");
+        assert_eq!(host_of("/x", &[]), "Nobody");
+        assert_eq!(host_of("/x", &["a:1"]), "a:1");
+        assert_eq!(host_of("http://a:1/x", &[]), "a:1");
+        assert_eq!(host_of("http://a:1/x", &["A:1"]), "a:1");
+        assert_eq!(host_of("http://a:1/x", &["b"]), "Unclear");
+        assert_eq!(host_of("/x", &["a", "a"]), "Unclear");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use ringfort_transfer::import::ImportProgress;
 
 const NDJSON: &str = "application/x-ndjson";
 
-/// Lines that wait for a slow reader.
+/// This many lines may wait for a slow reader.
 const LINES_AHEAD: usize = 64;
 
 #[derive(Serialize, Deserialize)]
@@ -30,27 +30,30 @@ pub enum Line<R> {
     Progress(ImportProgress),
 }
 
-/// Whether the client asks for progress lines.
-pub fn are_wanted(headers: &HeaderMap) -> bool {
+/// Whether the client's `Accept` header requests progress lines.
+pub fn are_requested(headers: &HeaderMap) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
     headers.get(header::ACCEPT).is_some_and(accepts)
 }
 
 /// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is
 /// not stored, and finally `report` or `problem`. A client that disconnects ends the job.
-pub fn tell<R, F>(run: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static) -> Response
+pub fn stream_progress<R, F>(
+    run: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
+) -> Response
 where
     R: Serialize + Send,
     F: Future<Output = Result<R, NodeError>> + Send,
 {
     let (lines, body) = mpsc::channel::<io::Result<Bytes>>(LINES_AHEAD);
     worker::feed("long job", lines.clone(), async move {
-        let (to, mut told) = mpsc::channel(LINES_AHEAD);
+        let (progress_sender, mut progress_receiver) = mpsc::channel(LINES_AHEAD);
         let line = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
-        let pass_on = async {
+
+        let forward_until_closed = async {
             let forward = async {
-                while let Some(progress) = told.recv().await {
-                    let _gone = lines.send(line(Line::Progress(progress))).await;
+                while let Some(progress) = progress_receiver.recv().await {
+                    let _disconnected = lines.send(line(Line::Progress(progress))).await;
                 }
             };
             tokio::select! {
@@ -58,15 +61,17 @@ where
                 () = lines.closed() => {}
             }
             // Closing the channel tells the job that the client is gone.
-            told.close();
+            progress_receiver.close();
         };
-        let (result, ()) = tokio::join!(run(to), pass_on);
+
+        let (result, ()) = tokio::join!(run(progress_sender), forward_until_closed);
         let last = match result {
             Ok(report) => Line::Report(report),
             Err(error) => Line::Problem(Problem::from(error).document("")),
         };
-        let _gone = lines.send(line(last)).await;
+        let _disconnected = lines.send(line(last)).await;
     });
+
     let body = Body::from_stream(stream::unfold(body, async |mut body| {
         Some((body.recv().await?, body))
     }));

@@ -21,15 +21,15 @@ use crate::framing::Framing;
 use crate::{half_close, malformed};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
-/// Bytes discarded at a time.
-const WASTE_BYTES: usize = 16 * 1024;
+/// This many bytes of input are discarded at a time.
+const DISCARD_BYTES: usize = 16 * 1024;
 
 /// The start of an HTTP/2 connection. The first byte that differs identifies HTTP/1.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Protocol {
-    /// Not known yet. The client has sent this many bytes of the preface.
+    /// The protocol is not known yet. The client has sent this many bytes of the HTTP/2 preface.
     Preface(usize),
     Http1,
     Http2,
@@ -40,124 +40,131 @@ enum Protocol {
 pub struct Lingering<S> {
     stream: S,
     /// Bytes that were already read from the stream.
-    before: BytesMut,
-    speaks: Protocol,
+    buffered: BytesMut,
+    protocol: Protocol,
     framing: Framing,
     frames: Frames,
     connection: Arc<OpenConnection>,
     /// The deadline for the current request head. hyper has a single limit for a head and the idle
     /// time before it, and none until it knows the protocol.
-    head_until: Option<Pin<Box<Sleep>>>,
+    head_deadline: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
     refusal: Bytes,
     closed_for_writing: bool,
-    until: Option<Pin<Box<Sleep>>>,
+    /// The deadline for discarding input after the shutdown.
+    linger_deadline: Option<Pin<Box<Sleep>>>,
     /// hyper learns of the end of the input only after the next flush.
     ends_after_flush: bool,
     /// When the last bytes arrived.
-    heard_at: Instant,
-    /// Until when the end of the input is hidden from hyper.
-    ended_until: Option<Pin<Box<Sleep>>>,
+    last_received_at: Instant,
+    /// The end of the input is hidden from hyper until this deadline.
+    half_close_deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Lingering<S> {
     pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
-        let head_until = Some(head_timer());
+        let head_deadline = Some(head_timer());
         Self {
             stream,
-            before: BytesMut::new(),
-            speaks: Protocol::Preface(0),
+            buffered: BytesMut::new(),
+            protocol: Protocol::Preface(0),
             framing: Framing::default(),
             frames: Frames::default(),
             connection,
-            head_until,
+            head_deadline,
             stop,
             refusal: Bytes::new(),
             closed_for_writing: false,
-            until: None,
+            linger_deadline: None,
             ends_after_flush: false,
-            heard_at: Instant::now(),
-            ended_until: None,
+            last_received_at: Instant::now(),
+            half_close_deadline: None,
         }
     }
 
     /// Puts bytes that were already read back in front of the stream.
     #[must_use]
-    pub fn behind(self, before: BytesMut) -> Self {
-        Self { before, ..self }
+    pub fn with_buffered(self, buffered: BytesMut) -> Self {
+        Self { buffered, ..self }
     }
 
     /// Inspects incoming bytes, and updates the deadline for the head.
-    fn heard(&mut self, new: &mut [u8]) {
+    fn inspect_input(&mut self, new: &mut [u8]) {
         if !new.is_empty() {
-            self.heard_at = Instant::now();
+            self.last_received_at = Instant::now();
         }
+
         // The offset after the preface, if it ends in these bytes.
         let mut begin = 0;
-        if let Protocol::Preface(seen) = self.speaks {
+        if let Protocol::Preface(seen) = self.protocol {
             let rest = H2_PREFACE.get(seen..).unwrap_or_default();
-            self.speaks = if new.starts_with(rest) {
+            self.protocol = if new.starts_with(rest) {
                 begin = rest.len();
                 Protocol::Http2
             } else if rest.starts_with(new) {
                 Protocol::Preface(seen + new.len())
             } else {
-                // What looked like a preface was a method.
+                // The bytes that matched the preface were the start of an HTTP/1 request.
                 self.framing
                     .inspect(&mut H2_PREFACE.get(..seen).unwrap_or_default().to_vec());
                 Protocol::Http1
             };
         }
-        match self.speaks {
+
+        match self.protocol {
             Protocol::Preface(_) => {}
             Protocol::Http1 => self.framing.inspect(new),
             Protocol::Http2 => self
                 .frames
                 .inspect(new.get_mut(begin..).unwrap_or_default()),
         }
-        let head_follows = self.speaks == Protocol::Http1 && self.connection.idle_since().is_some();
-        match self.speaks {
+
+        let head_follows =
+            self.protocol == Protocol::Http1 && self.connection.idle_since().is_some();
+
+        match self.protocol {
             Protocol::Preface(_) => {}
             Protocol::Http1 if head_follows && !new.is_empty() => {
-                self.head_until.get_or_insert_with(head_timer);
+                self.head_deadline.get_or_insert_with(head_timer);
             }
-            Protocol::Http1 | Protocol::Http2 => self.head_until = None,
+            Protocol::Http1 | Protocol::Http2 => self.head_deadline = None,
         }
     }
 
     /// Whether a client whose input has ended still waits for its response ([`half_close`]). hyper
     /// would give up at once.
-    fn awaits_answer(&mut self, context: &mut Context<'_>) -> bool {
-        if self.speaks == Protocol::Http1 && self.connection.is_sending() {
+    fn awaits_response(&mut self, context: &mut Context<'_>) -> bool {
+        if self.protocol == Protocol::Http1 && self.connection.is_sending() {
             // hyper would drop the rest of the response. If the client is gone, the write fails.
             self.ends_after_flush = true;
             return true;
         }
-        if self.speaks != Protocol::Http1 || self.connection.idle_since().is_some() {
+        if self.protocol != Protocol::Http1 || self.connection.idle_since().is_some() {
             return false;
         }
-        if self.ended_until.is_none() {
-            self.ended_until = half_close::patience(self.heard_at.elapsed())
+
+        if self.half_close_deadline.is_none() {
+            self.half_close_deadline = half_close::grace_period(self.last_received_at.elapsed())
                 .map(tokio::time::sleep)
                 .map(Box::pin);
         }
-        self.ended_until
+        self.half_close_deadline
             .as_mut()
-            .is_some_and(|until| until.as_mut().poll(context).is_pending())
+            .is_some_and(|deadline| deadline.as_mut().poll(context).is_pending())
     }
 
     /// Whether the deadline for the head has passed.
-    fn is_late(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(until) = &mut self.head_until else {
+    fn is_head_overdue(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(deadline) = &mut self.head_deadline else {
             return false;
         };
         if self.connection.idle_since().is_none() {
             // The head became a request.
-            self.head_until = None;
+            self.head_deadline = None;
             return false;
         }
-        until.as_mut().poll(context).is_ready()
+        deadline.as_mut().poll(context).is_ready()
     }
 }
 
@@ -169,25 +176,27 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = to.filled().len();
-        let read = if self.before.is_empty() {
-            Pin::new(&mut self.stream).poll_read(context, to)
+        let start = buffer.filled().len();
+        let read = if self.buffered.is_empty() {
+            Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
-            let bytes = self.before.len().min(to.remaining());
-            to.put_slice(&self.before.split_to(bytes));
+            let bytes = self.buffered.len().min(buffer.remaining());
+            buffer.put_slice(&self.buffered.split_to(bytes));
             Poll::Ready(Ok(()))
         };
+
         if matches!(read, Poll::Ready(Ok(())))
-            && to.filled().len() == before
-            && self.awaits_answer(context)
+            && buffer.filled().len() == start
+            && self.awaits_response(context)
         {
             return Poll::Pending;
         }
+
         if read.is_ready() {
-            self.heard(to.filled_mut().get_mut(before..).unwrap_or_default());
-        } else if self.is_late(context) {
+            self.inspect_input(buffer.filled_mut().get_mut(start..).unwrap_or_default());
+        } else if self.is_head_overdue(context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         read
@@ -195,20 +204,22 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Lingering<S> {
-    /// Replaces a refusal that hyper generated with one that has a problem document. hyper writes
-    /// nothing after it.
-    fn takes_over(&mut self, answer: &[u8]) -> bool {
+    /// Replaces a refusal that hyper generated with one that has a problem document, and returns
+    /// whether it did. hyper writes nothing after a refusal.
+    fn replace_refusal(&mut self, output: &[u8]) -> bool {
         // The bytes of a value may look like a refusal, so no other response may be in progress.
-        if !malformed::may_be_refusal(answer)
-            || self.speaks != Protocol::Http1
-            || !self.connection.is_answered()
+        if !malformed::may_be_refusal(output)
+            || self.protocol != Protocol::Http1
+            || !self.connection.is_flushed()
         {
             return false;
         }
-        let explained = malformed::explain(answer, self.framing.is_over());
-        explained
-            .map(|explained| self.refusal = explained.into())
-            .is_some()
+
+        let Some(explained) = malformed::explain(output, self.framing.is_over()) else {
+            return false;
+        };
+        self.refusal = explained.into();
+        true
     }
 
     fn poll_refusal(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -227,25 +238,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        from: &[u8],
+        data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.takes_over(from) {
-            return Poll::Ready(Ok(from.len()));
+        if self.replace_refusal(data) {
+            return Poll::Ready(Ok(data.len()));
         }
-        Pin::new(&mut self.stream).poll_write(context, from)
+        Pin::new(&mut self.stream).poll_write(context, data)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        from: &[io::IoSlice<'_>],
+        data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let Some(first) = from.first()
-            && self.takes_over(first)
+        if let Some(first) = data.first()
+            && self.replace_refusal(first)
         {
             return Poll::Ready(Ok(first.len()));
         }
-        Pin::new(&mut self.stream).poll_write_vectored(context, from)
+        Pin::new(&mut self.stream).poll_write_vectored(context, data)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -274,14 +285,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
         if *this.stop.borrow() {
             return Poll::Ready(Ok(()));
         }
-        let until = this
-            .until
+
+        let deadline = this
+            .linger_deadline
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
-        let mut waste = [0; WASTE_BYTES];
-        while until.as_mut().poll(context).is_pending() {
-            let mut waste = ReadBuf::new(&mut waste);
-            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut waste));
-            if read.is_err() || waste.filled().is_empty() {
+        let mut discarded = [0; DISCARD_BYTES];
+        while deadline.as_mut().poll(context).is_pending() {
+            let mut discarded = ReadBuf::new(&mut discarded);
+            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discarded));
+            if read.is_err() || discarded.filled().is_empty() {
                 break;
             }
         }

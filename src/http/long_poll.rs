@@ -18,18 +18,18 @@ use ringfort_runtime::admission::share::Owner;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// Proxies and NAT gateways forget connections that are quiet for longer.
+/// The longest wait. Proxies and NAT gateways forget connections that are quiet for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
-/// Marks the placeholder. No client ever gets it.
+/// This status marks the placeholder. No client ever gets it.
 const PLACEHOLDER: StatusCode = StatusCode::PROCESSING;
 
 #[derive(Clone)]
-struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
+struct DeferredResponse(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 
-/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a
-/// twentieth is taken off, so that devices that came together do not return together. An invalid or
-/// too long `?wait=` is a 422.
-pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
+/// Returns the wait that the client requests by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to
+/// a twentieth is taken off, so that devices that came together do not return together. Fails with
+/// a 422 if `?wait=` is invalid or too long.
+pub fn requested(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let out_of_range =
         |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
@@ -42,6 +42,7 @@ pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Pr
     if wait_ms > WAIT_MS_MAX {
         return Err(out_of_range("5m is the longest"));
     }
+
     let jitter_ms = || rng::nonzero_u64().unwrap_or(0) % (wait_ms / 20 + 1);
     Ok((wait_ms > 0).then(|| Duration::from_millis(wait_ms - jitter_ms())))
 }
@@ -53,27 +54,22 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
         .filter_map(|list| list.to_str().ok());
     let mut pairs = lists
         .flat_map(|list| list.split(','))
-        .filter_map(|one| one.split(';').next()?.split_once('='));
-    pairs
-        .find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?
-        .1
-        .trim()
-        .trim_matches('"')
-        .parse()
-        .ok()
+        .filter_map(|preference| preference.split(';').next()?.split_once('='));
+    let (_, seconds) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?;
+    seconds.trim().trim_matches('"').parse().ok()
 }
 
-/// Answers with `later`. If too many requests already wait, or this node sends devices away, it
-/// answers with `now` and asks the client to pause. A device that has used up its own share is
+/// Responds with `deferred`. If too many requests already wait, or this node sends devices away, it
+/// responds with `immediate` and a `Retry-After`. A device that has used up its own share is
 /// refused.
 pub fn answer(
     node: &Node,
     caller: &Caller,
-    mut now: Response,
-    later: impl Future<Output = Result<Response, Problem>> + Send + 'static,
+    mut immediate: Response,
+    deferred: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
-    let place = match node.permits.enter_long_poll(caller) {
-        Ok(place) if !node.cluster.sends_away() => place,
+    let permit = match node.permits.enter_long_poll(caller) {
+        Ok(permit) if !node.cluster.sends_away() => permit,
         Err(
             error @ NodeError::ShareUsedUp {
                 owner: Owner::Device(_),
@@ -83,28 +79,38 @@ pub fn answer(
             return Problem::from(error).into_response();
         }
         Ok(_) | Err(_) => {
-            now.headers_mut()
+            immediate
+                .headers_mut()
                 .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
-            return now;
+            return immediate;
         }
     };
+
     without_slot(Box::pin(async move {
-        let _place = place;
-        later.await.into_response()
+        let _permit = permit;
+        deferred.await.into_response()
     }))
 }
 
-/// Answers with `later`, which must have a limit of its own, after the request's slot is released.
-pub fn without_slot(later: BoxFuture<'static, Response>) -> Response {
+/// Responds with `deferred` after the request's slot is released. The caller must limit such
+/// futures itself.
+pub fn without_slot(deferred: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER.into_response();
     placeholder
         .extensions_mut()
-        .insert(Later(Arc::new(Mutex::new(Some(later)))));
+        .insert(DeferredResponse(Arc::new(Mutex::new(Some(deferred)))));
     placeholder
 }
 
-/// The future behind a placeholder. `None` for any other response.
+/// Takes the future behind a placeholder. Returns `None` for any other response.
 pub(super) fn take(response: &Response) -> Option<BoxFuture<'static, Response>> {
-    (response.status() == PLACEHOLDER)
-        .then(|| response.extensions().get::<Later>()?.0.lock().take())?
+    if response.status() != PLACEHOLDER {
+        return None;
+    }
+    response
+        .extensions()
+        .get::<DeferredResponse>()?
+        .0
+        .lock()
+        .take()
 }

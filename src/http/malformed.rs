@@ -11,17 +11,20 @@ use ringfort_base::limits::HEAD_BYTES_MAX;
 const FIELDS_MAX: usize = 100;
 
 /// Whether these bytes start a 4xx response. For most output it checks only one byte.
-pub(super) fn may_be_refusal(answer: &[u8]) -> bool {
-    answer.get(9) == Some(&b'4') && answer.starts_with(b"HTTP/1.")
+pub(super) fn may_be_refusal(response: &[u8]) -> bool {
+    response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }
 
-/// Adds a problem document to hyper's own refusal. `None` for any other bytes. `is_ambiguous` is
-/// the verdict of `framing`.
-pub(super) fn explain(answer: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
-    let head = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
-    let (begin, end) = head.split_once("\r\ncontent-length: 0")?;
+/// Adds a problem document to hyper's own refusal, and returns `None` for any other bytes.
+/// `is_ambiguous` is whether `framing` has corrupted the request.
+pub(super) fn explain(response: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
+    let head = std::str::from_utf8(response)
+        .ok()?
+        .strip_suffix("\r\n\r\n")?;
+    let (before_length, after_length) = head.split_once("\r\ncontent-length: 0")?;
     let status = StatusCode::from_bytes(head.get(9..12)?.as_bytes()).ok()?;
-    let document = of(status, is_ambiguous)
+
+    let document = problem_for(status, is_ambiguous)
         .document(&problem::request_id())
         .to_string();
     let fields = format!(
@@ -29,11 +32,11 @@ pub(super) fn explain(answer: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
          cache-control: no-store",
         document.len()
     );
-    Some(format!("{begin}{end}\r\n{fields}\r\n\r\n{document}").into_bytes())
+    Some(format!("{before_length}{after_length}\r\n{fields}\r\n\r\n{document}").into_bytes())
 }
 
-fn of(status: StatusCode, is_ambiguous: bool) -> Problem {
-    let (code, what) = match status {
+fn problem_for(status: StatusCode, is_ambiguous: bool) -> Problem {
+    let (code, cause) = match status {
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => (
             "head_too_large",
             format!("the head of the request has more than {HEAD_BYTES_MAX} bytes or {FIELDS_MAX} header fields"),
@@ -49,7 +52,7 @@ fn of(status: StatusCode, is_ambiguous: bool) -> Problem {
     Problem::new(
         status,
         code,
-        format!("{what}; nothing was changed, and the connection is closed"),
+        format!("{cause}; nothing was changed, and the connection is closed"),
     )
 }
 
@@ -63,17 +66,17 @@ mod tests {
     #[test]
     fn hypers_refusal_is_explained_and_keeps_its_fields() {
         assert!(may_be_refusal(HYPERS.as_bytes()));
-        for (answer, is_ambiguous, code) in [
+        for (response, is_ambiguous, code) in [
             (HYPERS.to_owned(), false, "bad_head"),
             (HYPERS.to_owned(), true, "bad_framing"),
             (HYPERS.replace("400", "431"), false, "head_too_large"),
         ] {
             let explained =
-                String::from_utf8(explain(answer.as_bytes(), is_ambiguous).unwrap()).unwrap();
+                String::from_utf8(explain(response.as_bytes(), is_ambiguous).unwrap()).unwrap();
             let (head, body) = explained.split_once("\r\n\r\n").unwrap();
             let document: serde_json::Value = serde_json::from_str(body).unwrap();
             assert_eq!(document["code"], code);
-            assert_eq!(document["status"].to_string(), answer[9..12]);
+            assert_eq!(document["status"].to_string(), response[9..12]);
             assert_eq!(head.matches("content-length").count(), 1);
             assert!(head.contains(&format!("content-length: {}", body.len())));
             assert!(
@@ -86,13 +89,13 @@ mod tests {
     #[test]
     fn nothing_else_is() {
         let ours = "HTTP/1.1 404 Not Found\r\ncontent-type: application/problem+json\r\ncontent-length: 2\r\n\r\n";
-        for answer in [
+        for response in [
             ours,
             &format!("{ours}{{}}"),
             "HTTP/1.1 400 Bad Request\r\n",
             "",
         ] {
-            assert_eq!(explain(answer.as_bytes(), false), None, "{answer}");
+            assert_eq!(explain(response.as_bytes(), false), None, "{response}");
         }
         assert!(
             !may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n")

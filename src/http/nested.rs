@@ -42,7 +42,7 @@ pub fn api(served: Served) -> Api {
             };
             match timeout(limit, handle(&served, request))
                 .await
-                .unwrap_or_else(|_late| Err(too_slow()))
+                .unwrap_or_else(|_elapsed| Err(too_slow()))
             {
                 Ok(response) => response,
                 Err(problem) => {
@@ -58,7 +58,7 @@ pub fn api(served: Served) -> Api {
 }
 
 async fn handle(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
-    let response = conversation::answered(
+    let response = conversation::response_or_500(
         AssertUnwindSafe(served.answer(request.map(Body::from)))
             .catch_unwind()
             .await,
@@ -69,7 +69,7 @@ async fn handle(served: &Served, request: Request<Bytes>) -> Result<Response<Byt
         || response
             .headers()
             .get(header::CONTENT_TYPE)
-            .is_some_and(|it| it == "text/event-stream")
+            .is_some_and(|content_type| content_type == "text/event-stream")
     {
         return Err(Problem::unprocessable(
             "unsuitable",

@@ -8,7 +8,7 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The media types that our pages send. `text/plain` is absent because a foreign form can send it
 /// without a preflight.
-const FORMS: [&str; 3] = [
+const FORM_TYPES: [&str; 3] = [
     "application/x-www-form-urlencoded",
     "multipart/form-data",
     "application/json",
@@ -17,18 +17,21 @@ const FORMS: [&str; 3] = [
 /// Whether the browser reports that a page with the same scheme, host and port sent the request.
 /// False if it reports nothing.
 pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
-    let mut said = headers.get_all(SEC_FETCH_SITE).iter();
-    if let Some(site) = said.next() {
-        return site == "same-origin" && said.next().is_none();
+    let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
+    if let Some(site) = sites.next() {
+        return site == "same-origin" && sites.next().is_none();
     }
-    let Some(origin) = single(headers, &header::ORIGIN) else {
+
+    let Some(origin) = single_value(headers, &header::ORIGIN) else {
         return false;
     };
-    let host = single(headers, &header::HOST)
+    let host = single_value(headers, &header::HOST)
         .or_else(|| uri.authority().map(axum::http::uri::Authority::as_str));
     let scheme = if secure { "https" } else { "http" };
-    let there = origin.split_once("://");
-    matches!((there, host), (Some((said, at)), Some(host)) if said == scheme && at.eq_ignore_ascii_case(host))
+    let (Some((origin_scheme, origin_host)), Some(host)) = (origin.split_once("://"), host) else {
+        return false;
+    };
+    origin_scheme == scheme && origin_host.eq_ignore_ascii_case(host)
 }
 
 /// Whether the browser reports that a page of another origin has sent the request. The app's pages
@@ -48,31 +51,36 @@ pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
         .is_some_and(|destination| destination == "document")
 }
 
-/// Whether the body has one of the types in [`FORMS`], or is absent.
+/// Whether the body has one of the types in [`FORM_TYPES`], or is absent.
 pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {
         return !has_body;
     };
-    let one = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
+
+    let is_single = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
     let essence = value
         .to_str()
         .ok()
         .and_then(|text| text.split(';').next())
         .unwrap_or_default()
         .trim();
-    one && FORMS.iter().any(|form| essence.eq_ignore_ascii_case(form))
+    is_single
+        && FORM_TYPES
+            .iter()
+            .any(|form| essence.eq_ignore_ascii_case(form))
 }
 
-/// Where to go after a sign-in or a change of theme: a path of ours, never another host.
+/// Returns where to go after a sign-in or a change of theme: `next` if it is a path on this host,
+/// and otherwise `/`.
 pub fn local_path(next: &str) -> &str {
-    let ours = next.starts_with('/') && !next.starts_with("//");
-    let plain = next
+    let is_local = next.starts_with('/') && !next.starts_with("//");
+    let is_plain = next
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-    if ours && plain { next } else { "/" }
+    if is_local && is_plain { next } else { "/" }
 }
 
-fn single<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     values.next().is_none().then_some(value)

@@ -12,7 +12,7 @@ const KV_PREFIX: &str = "/v1/kv/";
 pub const REGISTER_PREFIX: &str = "/v1/register/";
 /// Every path below this belongs to the app.
 pub const APP_PREFIX: &str = "/app/";
-/// Calls a method of an object.
+/// A request to this path calls a method of an object.
 pub const OBJECT_CALL: &str = "/v1/app/call";
 /// The name of the bucket, document or sink in the path of a data route.
 pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
@@ -54,22 +54,23 @@ impl Param {
     }
 }
 
-/// Bucket and key of `/v1/kv/{bucket}/{key}`.
+/// Parses the bucket and key of `/v1/kv/{bucket}/{key}`.
 pub fn bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
-/// Bucket and key of `/v1/where/{bucket}/{key}`.
+/// Parses the bucket and key of `/v1/where/{bucket}/{key}`.
 pub fn parse_where_path(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.strip_prefix(WHERE_PREFIX).unwrap_or_default())
 }
 
-/// Bucket and key of any `/v1/…/{bucket}/{key}`.
+/// Parses the bucket and key of any `/v1/…/{bucket}/{key}`.
 pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one segment.
+/// Parses the bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one
+/// segment.
 pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
     let rest = path.strip_prefix(REGISTER_PREFIX).unwrap_or_default();
     let end = rest

@@ -1,4 +1,4 @@
-//! Where a request comes from, and the token that it carries.
+//! Finds out where a request comes from, and which token it carries.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +22,7 @@ pub enum Peer {
 }
 
 impl Peer {
-    /// `None` for the control socket.
+    /// Returns the remote address, or `None` for the control socket.
     pub fn address(self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(address) | Self::Tls(address) => Some(address),
@@ -57,8 +57,8 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     ))
 }
 
-/// Whether a program on this machine has sent the request itself. A proxy here passes on the
-/// requests of strangers.
+/// Whether a program on this machine has sent the request itself. Forwarded requests do not count,
+/// because a proxy on this machine passes on the requests of strangers.
 pub fn is_local(request: &Request) -> bool {
     let is_forwarded = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")
@@ -109,28 +109,30 @@ pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
     peer.is_some_and(Peer::is_tls) || forwarded() == Some("https")
 }
 
-/// `None` unless the request has exactly one `Authorization` header, with this scheme.
-fn credentials<'h>(headers: &'h HeaderMap, wanted: &str) -> Option<&'h str> {
+/// Returns the credentials if the request has exactly one `Authorization` header, with this scheme.
+fn credentials<'h>(headers: &'h HeaderMap, expected_scheme: &str) -> Option<&'h str> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let (scheme, credentials) = values.next()?.to_str().ok()?.split_once(' ')?;
-    (scheme.eq_ignore_ascii_case(wanted) && values.next().is_none()).then_some(credentials.trim())
+    (scheme.eq_ignore_ascii_case(expected_scheme) && values.next().is_none())
+        .then_some(credentials.trim())
 }
 
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// The bearer token, or a fleet token as the Basic password of any user. Browsers repeat a Basic
-/// login by themselves, so tokens with more rights are not accepted there.
+/// Returns the bearer token, or a fleet token that is the Basic password of any user. Browsers
+/// repeat a Basic login by themselves, so tokens with more rights are not accepted in that form.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
-    bearer(headers).map(Cow::Borrowed).or_else(|| {
-        let login = codec::from_base64(credentials(headers, "basic")?)?;
-        let password = String::from_utf8_lossy(&login)
-            .rsplit_once(':')?
-            .1
-            .to_owned();
-        fleets::is_device_token(&password).then_some(Cow::Owned(password))
-    })
+    if let Some(token) = bearer(headers) {
+        return Some(Cow::Borrowed(token));
+    }
+
+    let login = codec::from_base64(credentials(headers, "basic")?)?;
+    let login = String::from_utf8_lossy(&login);
+    let (_user, password) = login.rsplit_once(':')?;
+    let password = password.to_owned();
+    fleets::is_device_token(&password).then_some(Cow::Owned(password))
 }
 
 #[cfg(test)]

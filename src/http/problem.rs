@@ -1,5 +1,5 @@
-//! Refusals as RFC 9457 problem documents: a stable code for programs, a sentence for people, a
-//! request id for both.
+//! Renders refusals as RFC 9457 problem documents, which have a stable code for programs, a
+//! sentence for people, and a request id for both.
 
 use std::borrow::Cow;
 
@@ -39,7 +39,7 @@ pub struct Problem {
     pub detail: String,
     /// The sentence for support, if there is one that quotes nothing of the request.
     pub reason: Option<Cow<'static, str>>,
-    /// `failed` or `unknown`, for writes.
+    /// The outcome of a write, which is `failed` or `unknown`.
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
@@ -70,13 +70,14 @@ pub struct ProblemDocument {
     pub members: Map<String, Value>,
 }
 
-/// A detail may quote the request, which may have megabytes. Its end says what happened and what to
-/// do.
-fn shortened(detail: String) -> String {
+/// Cuts the middle out of a long detail, which may quote megabytes of the request. The end is kept,
+/// because it states what happened and what to do.
+fn shorten(detail: String) -> String {
     const END_BYTES: usize = 4096;
     if detail.len() <= 2 * END_BYTES {
         return detail;
     }
+
     let (begin, _) = detail.split_at(detail.floor_char_boundary(END_BYTES));
     let (_, end) = detail.split_at(detail.floor_char_boundary(detail.len() - END_BYTES));
     format!("{begin}…{end}")
@@ -94,7 +95,7 @@ impl Problem {
         Self {
             status,
             code,
-            detail: shortened(detail.into_owned()),
+            detail: shorten(detail.into_owned()),
             reason,
             outcome: None,
             retry_after_s: None,
@@ -103,8 +104,8 @@ impl Problem {
         }
     }
 
-    /// Lets the detail into support bundles. It must hold only numbers, constants and names that
-    /// the cluster defines.
+    /// Allows the detail in support bundles. The detail must hold only numbers, constants and names
+    /// that the cluster defines.
     #[must_use]
     pub fn quoting_nothing(self) -> Self {
         Self {
@@ -169,7 +170,7 @@ impl Problem {
     }
 }
 
-/// Attached to the response, for the code that counts refusals.
+/// A problem's code and text, attached to its response for the code that counts refusals.
 #[derive(Debug, Clone)]
 pub(super) struct ProblemNote {
     pub code: &'static str,
@@ -190,6 +191,7 @@ impl IntoResponse for Problem {
     fn into_response(mut self) -> Response {
         let request_id = request_id();
         let body = Body::from(self.document(&request_id).to_string());
+
         // The app's error may quote a device, so only the caller gets it.
         if self.code == METHOD_FAILED {
             "a method of the app failed".clone_into(&mut self.detail);
@@ -204,12 +206,14 @@ impl IntoResponse for Problem {
                 "a request was not served"
             );
         }
+
         let mut response = (self.status, body).into_response();
         response.extensions_mut().insert(ProblemNote {
             code: self.code,
             detail: self.detail,
             reason: self.reason,
         });
+
         let headers = response.headers_mut();
         headers.insert(
             header::CONTENT_TYPE,
@@ -228,9 +232,10 @@ impl IntoResponse for Problem {
     }
 }
 
-fn of_object(error: &ObjectError, detail: String) -> Problem {
+fn from_object_error(error: &ObjectError, detail: String) -> Problem {
     use turn::Refusal::{Absent, NewerFormat, OnceReused, Threw, Undelivered, Unreadable};
     let new = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
+
     match error {
         ObjectError::Refused(Threw(_)) => new(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED),
         ObjectError::Refused(NewerFormat(_) | Unreadable) => {
@@ -245,7 +250,7 @@ fn of_object(error: &ObjectError, detail: String) -> Problem {
         | ObjectError::Unavailable(_) => {
             new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
         }
-        ObjectError::Barred => used_up(
+        ObjectError::Barred => quota_exceeded(
             "share_used_up",
             detail,
             ringfort_apps::call::DEVICE_BAN_DURATION.as_secs(),
@@ -264,7 +269,7 @@ impl From<NodeError> for Problem {
         Self {
             reason,
             field: field_at_fault(&error).map(Box::from),
-            ..Self::of_error(error)
+            ..Self::from_node_error(error)
         }
     }
 }
@@ -296,26 +301,30 @@ fn field_at_fault(error: &NodeError) -> Option<&str> {
 
 impl Problem {
     #[expect(clippy::too_many_lines, reason = "a table")]
-    fn of_error(error: NodeError) -> Self {
+    fn from_node_error(error: NodeError) -> Self {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());
-        let not_done = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
+        let unavailable = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
+
         match error {
-            // For the devices that share a token this node is full, but another may have room.
+            // The share of a token or of all visitors is used up at this node only, so the client
+            // should try another node, as when this one is busy.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: Owner::Token(_) | Owner::AllVisitors,
                 ..
-            } => not_done(BUSY).retry_after(1),
-            NodeError::ShareUsedUp { .. } => used_up("share_used_up", detail, 1),
-            NodeError::VolumeUsedUp { wait_s, .. } => used_up("volume_used_up", detail, wait_s),
+            } => unavailable(BUSY).retry_after(1),
+            NodeError::ShareUsedUp { .. } => quota_exceeded("share_used_up", detail, 1),
+            NodeError::VolumeUsedUp { wait_s, .. } => {
+                quota_exceeded("volume_used_up", detail, wait_s)
+            }
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
             NodeError::NoSuchBucket { .. } | NodeError::NoSuchQueue { .. } => {
                 new(StatusCode::NOT_FOUND, "no_such_bucket")
             }
-            NodeError::Restoring { .. } => not_done("restoring").retry_after(5),
+            NodeError::Restoring { .. } => unavailable("restoring").retry_after(5),
             // Not 404, because a restore in place gives the name to another bucket.
-            NodeError::BucketGone => not_done("bucket_changed").retry_after(1),
+            NodeError::BucketGone => unavailable("bucket_changed").retry_after(1),
             NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => {
                 new(StatusCode::URI_TOO_LONG, "key_too_long")
@@ -326,9 +335,11 @@ impl Problem {
             NodeError::BadContentType(_) => new(StatusCode::BAD_REQUEST, "bad_content_type"),
             NodeError::BadContext(_) => new(StatusCode::BAD_REQUEST, "bad_context"),
             NodeError::OutOfRange { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
-            NodeError::Refused(refusal) => refused(refusal, detail),
+            NodeError::Refused(refusal) => from_write_refusal(refusal, detail),
             NodeError::BadPatch(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
-            NodeError::Field { fault, .. } => refused(Refusal::Field { edit: None, fault }, detail),
+            NodeError::Field { fault, .. } => {
+                from_write_refusal(Refusal::Field { edit: None, fault }, detail)
+            }
             NodeError::IndexBuilding(_) => {
                 new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1)
             }
@@ -347,34 +358,34 @@ impl Problem {
             NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
                 new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
             }
-            NodeError::Stopping => not_done("stopping").retry_after(1),
+            NodeError::Stopping => unavailable("stopping").retry_after(1),
             // Not 401: a device must try another node, not discard its token.
-            NodeError::NotAMember => not_done("not_a_member"),
-            NodeError::IndexFailed { .. } => not_done("index_failed").retry_after(10),
+            NodeError::NotAMember => unavailable("not_a_member"),
+            NodeError::IndexFailed { .. } => unavailable("index_failed").retry_after(10),
             NodeError::Unknown => {
                 new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
             }
-            NodeError::Control(refused) => not_so(&refused, detail),
+            NodeError::Control(refused) => from_control_refusal(&refused, detail),
             NodeError::NoSpace => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
                 .outcome("failed")
                 .retry_after(10),
             NodeError::OutcomeUnknown { .. } => {
                 new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
             }
-            NodeError::TooFewOwners { .. } => not_done("no_quorum").retry_after(1),
+            NodeError::TooFewOwners { .. } => unavailable("no_quorum").retry_after(1),
             NodeError::NotSettled => {
                 new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1)
             }
-            NodeError::NoControl { .. } => not_done("no_control").retry_after(1),
+            NodeError::NoControl { .. } => unavailable("no_control").retry_after(1),
             NodeError::PeerUnavailable { .. } => {
                 new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1)
             }
             NodeError::StillUp(_) => new(StatusCode::CONFLICT, "still_up"),
             NodeError::MayReturn { .. } => new(StatusCode::CONFLICT, "may_return"),
-            NodeError::NoContact { .. } => not_done("no_contact").retry_after(1),
+            NodeError::NoContact { .. } => unavailable("no_contact").retry_after(1),
             NodeError::FewVoters(_) => new(StatusCode::CONFLICT, "too_few_voters"),
-            NodeError::NoQuorum { .. } => not_done("no_quorum"),
-            NodeError::FilesGone => not_done("files_gone"),
+            NodeError::NoQuorum { .. } => unavailable("no_quorum"),
+            NodeError::FilesGone => unavailable("files_gone"),
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
                 new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
                     .outcome("failed")
@@ -383,8 +394,8 @@ impl Problem {
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full")
                 .outcome("failed")
                 .retry_after(10),
-            NodeError::OutboxFull => not_done("outbox_full").retry_after(1),
-            NodeError::ClockDisputed => not_done("clock_disputed").retry_after(5),
+            NodeError::OutboxFull => unavailable("outbox_full").retry_after(1),
+            NodeError::ClockDisputed => unavailable("clock_disputed").retry_after(5),
             NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full")
                 .outcome("failed")
                 .retry_after(1),
@@ -404,7 +415,7 @@ impl Problem {
             NodeError::RestoreIncomplete { .. } => {
                 new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
             }
-            NodeError::Object(error) => of_object(&error, detail),
+            NodeError::Object(error) => from_object_error(&error, detail),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::S3(_) => new(StatusCode::BAD_GATEWAY, "s3_failed"),
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
@@ -417,6 +428,7 @@ impl Problem {
 impl From<SignInError> for Problem {
     fn from(error: SignInError) -> Self {
         let detail = error.to_string();
+
         match error {
             // Not 401, because the password is not a credential of the request itself.
             SignInError::Wrong => {
@@ -441,14 +453,14 @@ impl From<SignInError> for Problem {
     }
 }
 
-fn used_up(code: &'static str, detail: String, wait_s: u64) -> Problem {
+fn quota_exceeded(code: &'static str, detail: String, wait_s: u64) -> Problem {
     let wait_s = wait_s.try_into().unwrap_or(u32::MAX);
     Problem::new(StatusCode::TOO_MANY_REQUESTS, code, detail)
         .outcome("failed")
         .retry_after(wait_s)
 }
 
-fn refused(refusal: Refusal, detail: String) -> Problem {
+fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
     let (status, code) = match refusal {
         Refusal::ConditionFailed => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
         Refusal::ConditionOnLww => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_lww"),
@@ -480,7 +492,7 @@ fn refused(refusal: Refusal, detail: String) -> Problem {
     Problem::new(status, code, detail)
 }
 
-fn not_so(refused: &Refused, detail: String) -> Problem {
+fn from_control_refusal(refused: &Refused, detail: String) -> Problem {
     let (status, code) = match refused {
         Refused::NotFound { .. } => (StatusCode::NOT_FOUND, "not_found"),
         Refused::Taken { .. } => (StatusCode::CONFLICT, "taken"),
@@ -503,7 +515,7 @@ fn not_so(refused: &Refused, detail: String) -> Problem {
         Refused::OldGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
         Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
         Refused::Level(_) => (StatusCode::CONFLICT, "update_not_finished"),
-        Refused::Task(error) => return of_task(error, detail),
+        Refused::Task(error) => return from_task_error(error, detail),
         Refused::Rejected { reason, .. } => match reason {
             Reason::Invalid => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
             Reason::NotFound => (StatusCode::NOT_FOUND, "not_found"),
@@ -516,7 +528,7 @@ fn not_so(refused: &Refused, detail: String) -> Problem {
     Problem::new(status, code, detail)
 }
 
-fn of_task(error: &TaskError, detail: String) -> Problem {
+fn from_task_error(error: &TaskError, detail: String) -> Problem {
     let (status, code) = match error {
         TaskError::NotFound(_) => (StatusCode::NOT_FOUND, "no_such_task"),
         TaskError::Invalid { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),

@@ -17,7 +17,7 @@ impl Query {
         Self::parse_with_list(uri, known.iter().copied(), "")
     }
 
-    /// Like [`Self::parse`], but the parameter `list` may be repeated.
+    /// Parses like [`Self::parse`], but the parameter that `list` names may be repeated.
     pub fn parse_with_list<'k>(
         uri: &Uri,
         known: impl Iterator<Item = &'k str> + Clone,
@@ -44,12 +44,14 @@ impl Query {
                 );
                 return Err(Problem::bad_request("unknown_parameter", detail));
             }
-            if name != list && parameters.iter().any(|(given, _)| given == name) {
+
+            if name != list && parameters.iter().any(|(parameter, _)| parameter == name) {
                 return Err(Problem::bad_request(
                     "repeated_parameter",
                     format!("`{name}` is given twice"),
                 ));
             }
+
             parameters.push((name.to_owned(), decode(value)?));
         }
         Ok(Self(parameters))
@@ -58,7 +60,7 @@ impl Query {
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0
             .iter()
-            .find(|(given, _)| given == name)
+            .find(|(parameter, _)| parameter == name)
             .map(|(_, value)| value.as_slice())
     }
 
@@ -66,11 +68,11 @@ impl Query {
     pub fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
         self.0
             .iter()
-            .filter(move |(given, _)| given == name)
+            .filter(move |(parameter, _)| parameter == name)
             .map(|(_, value)| value.as_slice())
     }
 
-    /// Fails with a 400 if the value is not UTF-8.
+    /// Returns a parameter as text. Fails with a 400 if the value is not UTF-8.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Problem> {
         self.bytes(name)
             .map(std::str::from_utf8)
@@ -87,7 +89,7 @@ impl Query {
         }
     }
 
-    /// Fails with a 400 if the value is not a number within the type's range.
+    /// Parses a parameter as a number. Fails with a 400 if it is none within the type's range.
     pub fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
             let bad = || match text {
@@ -109,20 +111,20 @@ impl Query {
     }
 }
 
-/// The refusal of a parameter. `is` completes the sentence "`name` is".
-pub fn bad_parameter(name: &str, is: impl std::fmt::Display) -> Problem {
-    Problem::bad_request("bad_parameter", format!("`{name}` is {is}")).in_field(name)
+/// Builds the refusal of a parameter. `description` completes the sentence "`name` is".
+pub fn bad_parameter(name: &str, description: impl std::fmt::Display) -> Problem {
+    Problem::bad_request("bad_parameter", format!("`{name}` is {description}")).in_field(name)
 }
 
-fn out_of_range(name: &str, why: &str) -> Problem {
+fn out_of_range(name: &str, reason: &str) -> Problem {
     Problem::unprocessable(
         "out_of_range",
-        format!("{name}: {why}; nothing was changed"),
+        format!("{name}: {reason}; nothing was changed"),
     )
     .in_field(name)
 }
 
-/// One parameter's bytes, without validating the others.
+/// Returns the bytes of one parameter, without validating the others.
 pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
     let mut pairs = uri
         .query()
@@ -130,21 +132,21 @@ pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs
-        .find(|(given, _)| *given == name)
+        .find(|(parameter, _)| *parameter == name)
         .map(|(_, value)| decode(value))
         .transpose()
 }
 
-/// Most clients encode a space in a query as `+`.
+/// Percent-decodes a value. `+` becomes a space, because most clients encode it so in a query.
 fn decode(value: &str) -> Result<Vec<u8>, Problem> {
     path::decode(&value.replace('+', "%20"))
 }
 
-/// Fails with a 422 if a duration is given and invalid.
+/// Parses an optional duration. Fails with a 422 if it is invalid.
 pub fn duration_ms(name: &str, text: Option<&str>) -> Result<Option<u64>, Problem> {
     text.map(units::parse_duration_ms)
         .transpose()
-        .map_err(|why| out_of_range(name, &why))
+        .map_err(|reason| out_of_range(name, &reason))
 }
 
 /// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.

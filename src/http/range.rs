@@ -10,35 +10,39 @@ use axum::response::{IntoResponse, Response};
 use crate::problem::Problem;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RequestedRange {
     Whole,
-    /// Not empty, and within the size.
+    /// These bytes are requested. The range is not empty, and lies within the size.
     Part(Range<u64>),
     Unsatisfiable,
 }
 
-/// The gate has removed `Range` from a `HEAD` request.
-pub fn wanted(request: &HeaderMap, etag: &[u8], size: u64) -> Wanted {
-    let mut ranges = request.get_all(header::RANGE).iter();
-    let Some(range) = ranges.next().filter(|_| ranges.next().is_none()) else {
-        return Wanted::Whole;
+/// Decides which bytes of a value with this ETag and size the request gets. The gate has already
+/// removed `Range` from a `HEAD` request.
+pub fn requested(headers: &HeaderMap, etag: &[u8], size: u64) -> RequestedRange {
+    let mut ranges = headers.get_all(header::RANGE).iter();
+    let (Some(range), None) = (ranges.next(), ranges.next()) else {
+        return RequestedRange::Whole;
     };
-    // The comparison is strong. A date never fits, because no answer has `Last-Modified`.
-    if request
+
+    // `If-Range` is compared strongly. A date never matches, because no response has
+    // `Last-Modified`.
+    if headers
         .get_all(header::IF_RANGE)
         .iter()
-        .any(|known| known.as_bytes() != etag)
+        .any(|validator| validator.as_bytes() != etag)
     {
-        return Wanted::Whole;
+        return RequestedRange::Whole;
     }
+
     range
         .to_str()
         .ok()
         .and_then(|text| parse(text, size))
-        .unwrap_or(Wanted::Whole)
+        .unwrap_or(RequestedRange::Whole)
 }
 
-fn parse(text: &str, size: u64) -> Option<Wanted> {
+fn parse(text: &str, size: u64) -> Option<RequestedRange> {
     let (_, list) = text
         .split_once('=')
         .filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
@@ -46,24 +50,27 @@ fn parse(text: &str, size: u64) -> Option<Wanted> {
         .split(',')
         .map(str::trim)
         .filter(|range| !range.is_empty());
-    let range = ranges.next().filter(|_| ranges.next().is_none())?;
+    let (Some(range), None) = (ranges.next(), ranges.next()) else {
+        return None;
+    };
+
     let bytes = match range.split_once('-')? {
         // This is satisfiable, but no `Content-Range` can describe it.
-        ("", length) if size == 0 && number(length)? > 0 => return None,
-        ("", length) => size.saturating_sub(number(length)?)..size,
-        (first, "") => number(first)?..size,
-        (first, last) if number(last)? < number(first)? => return None,
-        (first, last) => number(first)?..number(last)?.saturating_add(1).min(size),
+        ("", length) if size == 0 && parse_position(length)? > 0 => return None,
+        ("", length) => size.saturating_sub(parse_position(length)?)..size,
+        (first, "") => parse_position(first)?..size,
+        (first, last) if parse_position(last)? < parse_position(first)? => return None,
+        (first, last) => parse_position(first)?..parse_position(last)?.saturating_add(1).min(size),
     };
     Some(if bytes.is_empty() {
-        Wanted::Unsatisfiable
+        RequestedRange::Unsatisfiable
     } else {
-        Wanted::Part(bytes)
+        RequestedRange::Part(bytes)
     })
 }
 
-/// A position may have any number of digits.
-fn number(text: &str) -> Option<u64> {
+/// Parses a byte position. It may have any number of digits, so an overflow saturates.
+fn parse_position(text: &str) -> Option<u64> {
     (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
         .then(|| text.parse().unwrap_or(u64::MAX))
 }
@@ -100,12 +107,12 @@ pub fn unsatisfiable(size: u64) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use super::Wanted::{Part, Unsatisfiable, Whole};
+    use super::RequestedRange::{Part, Unsatisfiable, Whole};
     use super::parse;
 
     #[test]
     fn a_range_is_read_as_rfc_9110_says() {
-        for (text, size, wanted) in [
+        for (text, size, requested) in [
             ("bytes=0-499", 10_000, Part(0..500)),
             ("Bytes=-500", 10_000, Part(9500..10_000)),
             ("bytes=, 9500- ,", 10_000, Part(9500..10_000)),
@@ -121,7 +128,7 @@ mod tests {
             ("bytes=-", 10, Whole),
             ("lines=1-2", 10, Whole),
         ] {
-            assert_eq!(parse(text, size).unwrap_or(Whole), wanted, "{text}");
+            assert_eq!(parse(text, size).unwrap_or(Whole), requested, "{text}");
         }
     }
 }

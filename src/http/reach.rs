@@ -47,15 +47,20 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
     if !caller.is_limited() {
         return Ok(());
     }
+
     let bucket = || path::RESOURCE.extract(uri);
-    let reaches_whole = |kind: &str| {
+    let reaches_resource = |kind: &str| {
         bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")))
     };
-    let (reaches, why) = match touches {
+
+    let (reaches, explanation) = match touches {
         Touches::Nothing => (true, ""),
         Touches::Each => (!caller.reaches_only_sinks(), "it can only pull"),
-        Touches::Document => (reaches_whole(rights::DOCUMENT)?, "this document is outside"),
-        Touches::Sink => (reaches_whole(rights::SINK)?, "this sink is outside"),
+        Touches::Document => (
+            reaches_resource(rights::DOCUMENT)?,
+            "this document is outside",
+        ),
+        Touches::Sink => (reaches_resource(rights::SINK)?, "this sink is outside"),
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;
@@ -84,23 +89,25 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
         ),
         Touches::Definition => (caller.reaches_into(&bucket()?), "this bucket is outside"),
     };
-    let why = if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) {
+
+    let explanation = if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) {
         "this bucket is outside"
     } else {
-        why
+        explanation
     };
     if reaches {
-        Ok(())
-    } else {
-        let reason = format!("the token is limited to a part of the data; {why}");
-        Err(Problem {
-            reason: Some(reason.into()),
-            ..caller.out_of_reach(why).into()
-        })
+        return Ok(());
     }
+
+    let reason = format!("the token is limited to a part of the data; {explanation}");
+    Err(Problem {
+        reason: Some(reason.into()),
+        ..caller.out_of_reach(explanation).into()
+    })
 }
 
-/// [`check_rows`] for the bucket that a route names. Presence is kept apart from a bucket's values.
+/// Runs [`check_rows`] for the bucket that a route names. Presence routes are exempt, because
+/// presence is kept apart from a bucket's values.
 pub(super) fn check_rows_in_path(
     node: &Node,
     caller: &Caller,
@@ -116,15 +123,17 @@ pub(super) fn check_rows_in_path(
     check_rows(node, caller, need, &path::RESOURCE.extract(uri)?)
 }
 
-/// Objects and jobs are stored as values. That must not let a device pass the app's handler, or
-/// read delayed jobs.
+/// Restricts direct access to the buckets in which objects and jobs are stored as values. Otherwise
+/// a device could bypass the app's handler, or read delayed jobs.
 pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Result<(), Problem> {
     let state = node.control.state();
     let Some(bucket) = state.buckets.get(name) else {
         return Ok(());
     };
+
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // The indexes also show it before this node has loaded the app, and after the app's removal.
+    // The indexes identify a bucket of objects even before this node has loaded the app, and after
+    // the app's removal.
     let holds_objects = || {
         let is_declared = node.app.package().is_some_and(|package| {
             package
@@ -135,7 +144,7 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         is_declared || (has_index(ALARMS_INDEX) && has_index(due::FIELD))
     };
 
-    let why = match (need, bucket.definition.kind) {
+    let explanation = match (need, bucket.definition.kind) {
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
@@ -151,7 +160,7 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         }
         _ => return Ok(()),
     };
-    Err(Problem::from(NodeError::Forbidden(why.to_owned())).quoting_nothing())
+    Err(Problem::from(NodeError::Forbidden(explanation.to_owned())).quoting_nothing())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use ringfort_proto::control::part::Drain;
 /// The body of a successful probe.
 pub const READY: &str = "ready\n";
 
+/// Fails with a 503 that gives the reason, if this node should get no requests.
 pub fn check(node: &Node) -> Result<(), Problem> {
     let unavailable =
         |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
@@ -28,8 +29,8 @@ pub fn check(node: &Node) -> Result<(), Problem> {
             .loss()
             .map(|loss| (loss.why, loss.merged, loss.partitions))
         {
-            Some((Some(why), merged, partitions)) => format!(
-                "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"
+            Some((Some(cause), merged, partitions)) => format!(
+                "this node gets back what it lost ({cause}): {merged} of {partitions} partitions are merged; use another"
             ),
             Some((None, ..)) => {
                 "this node asks the others whether it has lost anything; use another".to_owned()

@@ -18,7 +18,8 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// Long enough that a device tries another node instead of waiting.
+/// The `Retry-After` of a refusal, which is long enough that a device tries another node instead of
+/// waiting.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
 /// Renders a refusal of the gate for a route set.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
@@ -31,14 +32,14 @@ pub struct RouteSet {
     pub refuse: Refuse,
 }
 
-type Row = (&'static Route<Rescue>, Refuse);
+type RescueEntry = (&'static Route<Rescue>, Refuse);
 
 #[derive(Clone)]
-struct Gate {
+struct RescueGate {
     rescue: Rescue,
-    rows: Arc<[Row]>,
+    rows: Arc<[RescueEntry]>,
     /// Renders the refusal for a browser that asks for an unknown route.
-    elsewhere: Refuse,
+    refuse_unknown: Refuse,
 }
 
 /// Joins the route sets into one router behind the gate. The last set answers browsers for unknown
@@ -47,12 +48,13 @@ pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     let rows = sets
         .iter()
         .flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
-    let elsewhere = sets.last().map_or(as_document as Refuse, |set| set.refuse);
-    let gate = Gate {
+    let refuse_unknown = sets.last().map_or(as_document as Refuse, |set| set.refuse);
+    let gate = RescueGate {
         rescue: rescue.clone(),
         rows: rows.collect(),
-        elsewhere,
+        refuse_unknown,
     };
+
     let router = sets.into_iter().fold(Router::new(), |router, set| {
         router.merge((set.layers)(&rescue, route::router_of(set.rows)))
     });
@@ -62,15 +64,16 @@ pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     router.merge(Router::new().fallback(not_served).with_state(gate))
 }
 
-/// For devices and programs: always the problem document.
+/// Renders every refusal as a problem document, which devices and programs expect.
 pub fn as_document(_rescue: &Rescue, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
 
-async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next) -> Response {
     if let Err(problem) = host::check_by(&request, |name| gate.rescue.is_called(name)) {
         return gate::wrong_host_response(problem);
     }
+
     let matched = request
         .extensions()
         .get::<MatchedPath>()
@@ -80,11 +83,13 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
     } else {
         request.method().as_str()
     };
-    let is_row =
-        |(route, _): &&Row| route.method == method && Some(route.path) == matched.as_deref();
-    let Some((route, refuse)) = gate.rows.iter().find(is_row).copied() else {
-        return elsewhere(&gate, &request);
+    let is_match = |(route, _): &&RescueEntry| {
+        route.method == method && Some(route.path) == matched.as_deref()
     };
+    let Some((route, refuse)) = gate.rows.iter().find(is_match).copied() else {
+        return refuse_unserved(&gate, &request);
+    };
+
     let mut response = match admit(&gate.rescue, &mut request, route.need) {
         Ok(()) => next.run(request).await,
         Err(problem) => refuse(&gate.rescue, problem, &RefusedRequest::of(&request)),
@@ -100,11 +105,12 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
 /// error page.
 fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
     let caller = identify(rescue, request, need)?;
-    let enough = caller.may(need);
+    let is_allowed = caller.may(need);
     request.extensions_mut().insert(caller);
-    if enough {
+    if is_allowed {
         return Ok(());
     }
+
     let detail = "this user may not do it; whoever is at this machine's terminal may, with `ringfort rescue --again`";
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
@@ -114,6 +120,7 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
     }
+
     let from = peer.and_then(Peer::ip);
     let secure = crate::peer::is_secure(peer, request.headers());
     if !request.method().is_safe() {
@@ -122,6 +129,7 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
     if need == Need::Nothing {
         return Ok(Caller::anonymous(from));
     }
+
     let signed_out = "a rescue console takes no tokens; sign in as an operator at / in a browser, or use `ringfort rescue` on \
                       this machine";
     let secret = cookie::read_rescue(request.headers(), secure, rescue.cluster());
@@ -129,31 +137,32 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
     caller.ok_or_else(|| gate::unauthorized(signed_out))
 }
 
-async fn not_served(State(gate): State<Gate>, request: Request) -> Response {
+async fn not_served(State(gate): State<RescueGate>, request: Request) -> Response {
     let response = match host::check_by(&request, |name| gate.rescue.is_called(name)) {
-        Ok(()) => elsewhere(&gate, &request),
+        Ok(()) => refuse_unserved(&gate, &request),
         Err(problem) => gate::wrong_host_response(problem),
     };
     std::future::ready(response).await
 }
 
 /// Refuses every route that the rescue console does not serve.
-fn elsewhere(gate: &Gate, request: &Request) -> Response {
-    let asked = RefusedRequest::of(request);
+fn refuse_unserved(gate: &RescueGate, request: &Request) -> Response {
+    let refused = RefusedRequest::of(request);
     let is_for_programs = ["/v1/", "/d/", "/metrics"]
         .iter()
-        .any(|path| asked.path_and_query.starts_with(path));
-    let refuse = if is_for_programs || !asked.accepts_html {
+        .any(|path| refused.path_and_query.starts_with(path));
+    let refuse = if is_for_programs || !refused.accepts_html {
         as_document
     } else {
-        gate.elsewhere
+        gate.refuse_unknown
     };
-    let mut response = refuse(&gate.rescue, in_rescue(), &asked);
+
+    let mut response = refuse(&gate.rescue, in_rescue(), &refused);
     gate::add_security_headers(&mut response, None);
     response
 }
 
-/// The refusal of a node in rescue. Strangers get it too, so it omits the cause.
+/// Returns the refusal of a node in rescue. Strangers get it too, so it omits the cause.
 pub fn in_rescue() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \
                   this request; use another machine; operators find the reason at / in a browser, or with `ringfort rescue`";

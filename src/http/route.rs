@@ -297,7 +297,7 @@ impl Table {
         }
     }
 
-    /// The row for a request whose path matched.
+    /// Returns the entry for a request whose path the router has matched.
     pub fn find(&self, method: &Method, path: &str) -> Option<&RouteEntry> {
         let method = if method == Method::HEAD {
             "GET"
@@ -313,9 +313,9 @@ impl Table {
     pub(crate) fn find_direct(&self, request: &Request) -> Option<&(RouteEntry, DirectHandler)> {
         let path = request.uri().path();
         let method = request.method().as_str();
-        if let Some(verb) = queue_verb(path) {
+        if let Some(action) = queue_action(path) {
             return self.direct.iter().find(|(row, _)| {
-                row.route.method == method && queue_verb(row.route.path) == Some(verb)
+                row.route.method == method && queue_action(row.route.path) == Some(action)
             });
         }
 
@@ -367,10 +367,10 @@ impl Table {
 }
 
 /// The rest of a queue's path after its name, such as `/take`. `None` if the path names no queue.
-fn queue_verb(path: &str) -> Option<&str> {
+fn queue_action(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/v1/queue/")?;
-    let (name, verb) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    (!name.is_empty()).then_some(verb)
+    let (name, action) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    (!name.is_empty()).then_some(action)
 }
 
 /// The prefix in [`DIRECT_PREFIXES`], if the path names a bucket and a key below it.

@@ -11,10 +11,11 @@ use crate::route::{RouteSet, Table, router_of};
 use crate::{gate, web};
 use ringfort_node::Node;
 
+/// The routes that a listener serves.
 #[derive(Clone)]
 pub struct Served {
     router: Router,
-    /// `None` for the rescue console.
+    /// This is `None` for the rescue console, whose router has its own gate.
     gate: Option<Gate>,
     /// Whether it serves the app's pages, instead of the API and the console.
     pub(super) is_web: bool,
@@ -43,9 +44,12 @@ impl Served {
         self.gate.as_ref().map(|gate| &gate.node)
     }
 
-    /// Not an `async fn`, because each of those keeps its own copy of the request.
+    /// Handles a request. This is not an `async fn`, because each of those keeps its own copy of
+    /// the request.
     pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
-        if let Some(gate) = self.gate.as_ref().filter(|_| self.is_web) {
+        if self.is_web
+            && let Some(gate) = &self.gate
+        {
             return Box::pin(web::respond(gate, request));
         }
 
@@ -54,7 +58,7 @@ impl Served {
             .as_ref()
             .and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
         match direct {
-            Some((gate, (row, answer))) => gate.enter_directly(row, request, *answer),
+            Some((gate, (entry, handler))) => gate.enter_directly(entry, request, *handler),
             None => Box::pin(
                 self.router
                     .clone()
@@ -70,6 +74,7 @@ pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
         node: node.clone(),
         table: Table::of(&sets),
     };
+
     let router = sets.into_iter().fold(Router::new(), |router, set| {
         router.merge((set.layers)(&node, router_of(set.rows)))
     });
@@ -81,6 +86,7 @@ pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
             .fallback(gate::unknown_path_fallback)
             .with_state(gate.clone()),
     );
+
     Served {
         router,
         gate: Some(gate),

@@ -27,9 +27,9 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 
 use self::web_port::{OpenSockets, WebPort};
-use crate::connection::Overstayed;
+use crate::connection::CloseReason;
 use crate::connections::{ConnectionSlot, ConnectionTable};
-use crate::conversation::{Conversation, asked_to_stop};
+use crate::conversation::{ConnectionContext, stop_requested};
 use crate::cork::{Cork, Corked, CorkingExecutor};
 use crate::draining_body::DrainingBody;
 use crate::lingering_close::Lingering;
@@ -57,7 +57,7 @@ const UNSENT_BYTES: u32 = 64 * 1024;
 /// The accept backlog, sized for the connections that arrive while a burst is handled.
 const LISTEN_QUEUE: u32 = 4096;
 
-/// HTTP/2 streams of one connection.
+/// The most HTTP/2 streams that one connection may have open.
 const H2_STREAMS_MAX: u32 = 128;
 /// HTTP/2 streams that a client may open and reset before they are served. Beyond that its
 /// connection is closed. A normal client that gives up has only a few.
@@ -74,7 +74,8 @@ const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 /// The pause after a failed `accept`, for example with too many open files. Retrying at once would
 /// only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Bound listeners, not yet served.
+
+/// Listeners that are bound, but do not accept connections yet.
 pub struct Listeners {
     tcp: Vec<(TcpListener, Option<Tls>)>,
     control: Option<(UnixListener, PathBuf)>,
@@ -85,7 +86,7 @@ pub struct Listeners {
     web: OpenSockets,
 }
 
-/// The listening sockets, for the process that serves next.
+/// Duplicates of the listening sockets, for the process that serves next.
 pub struct Duplicates {
     fixed: Vec<OwnedFd>,
     web: OpenSockets,
@@ -119,7 +120,7 @@ pub async fn bind(
     control: Option<&Path>,
 ) -> Result<Listeners, BindError> {
     let mut tcp = Vec::with_capacity(addresses.len());
-    let mut left = handover::take();
+    let mut inherited = handover::take();
     for listen in addresses {
         let failed = |source| BindError {
             address: listen.to_string(),
@@ -131,10 +132,11 @@ pub async fn bind(
             (false, _) => None,
         };
         tcp.push((
-            inherit_or_bind(listen.address, &mut left).map_err(failed)?,
+            inherit_or_bind(listen.address, &mut inherited).map_err(failed)?,
             tls,
         ));
     }
+
     let mut no_control = None;
     let control = control.and_then(|path| match bind_control(path) {
         Ok(listener) => Some((listener, path.to_owned())),
@@ -144,11 +146,12 @@ pub async fn bind(
             None
         }
     });
+
     std::future::ready(Ok(Listeners {
         tcp,
         control,
         no_control,
-        inherited: left,
+        inherited,
         web: OpenSockets::default(),
     }))
     .await
@@ -158,10 +161,13 @@ fn inherit_or_bind(
     address: SocketAddr,
     inherited: &mut Vec<std::net::TcpListener>,
 ) -> io::Result<TcpListener> {
-    // Their order tells several listeners apart for which the system has chosen the port.
-    let found = inherited
-        .iter()
-        .position(|listener| listener.local_addr().is_ok_and(|at| is_meant(address, at)));
+    // Take the first match. If the system has chosen the ports of several listeners, only their
+    // order distinguishes them.
+    let found = inherited.iter().position(|listener| {
+        listener
+            .local_addr()
+            .is_ok_and(|at| matches_address(address, at))
+    });
     let listener = match found.map(|at| inherited.remove(at)) {
         Some(listener) => listener
             .set_nonblocking(true)
@@ -176,8 +182,8 @@ fn inherit_or_bind(
 
 /// Whether an inherited listener matches a configured address. Port 0 keeps the port that the
 /// system chose before.
-fn is_meant(wanted: SocketAddr, there: SocketAddr) -> bool {
-    wanted.ip() == there.ip() && (wanted.port() == 0 || wanted.port() == there.port())
+fn matches_address(configured: SocketAddr, bound: SocketAddr) -> bool {
+    configured.ip() == bound.ip() && (configured.port() == 0 || configured.port() == bound.port())
 }
 
 fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
@@ -187,7 +193,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
         TcpSocket::new_v6()
     }?;
     socket.set_reuseaddr(true)?;
-    // Accepted sockets inherit it.
+    // Accepted sockets inherit this limit on unsent bytes.
     socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES)?;
     socket.bind(address)?;
     socket.listen(LISTEN_QUEUE)
@@ -207,7 +213,7 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
     match std::fs::symlink_metadata(path) {
         // A socket that nobody listens on was left by a process that is gone; anything else is not
         // ours to remove.
-        Ok(there) if there.file_type().is_socket() => {
+        Ok(metadata) if metadata.file_type().is_socket() => {
             match std::os::unix::net::UnixStream::connect(&address) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?
@@ -229,6 +235,7 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+
     let listener = UnixListener::bind(&address)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
@@ -281,14 +288,16 @@ impl Listeners {
             connections,
             stop: stop.clone(),
         };
-        // The owner gets in even when all other connection slots are taken.
+
+        // The control socket has its own table, so that the machine owner gets in even when all
+        // other connection slots are taken.
         let owner = Server {
             connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)),
             ..server.clone()
         };
 
-        // Before the other listeners, so that a node which reports that it is ready also serves the
-        // pages.
+        // The web port opens before the other listeners, so that a node which reports that it is
+        // ready also serves the pages.
         let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
         let mut accepting =
             Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
@@ -313,12 +322,13 @@ impl Listeners {
             };
             accepting.push(worker::keep("accept-control", accept));
         }
+
         for task in accepting {
             let _ended = task.await;
         }
         let ended = async {
-            server.connections.emptied().await;
-            owner.connections.emptied().await;
+            server.connections.wait_until_empty().await;
+            owner.connections.wait_until_empty().await;
         };
         if tokio::time::timeout(SHUTDOWN_GRACE, ended).await.is_err() {
             tracing::warn!("some requests did not finish in time and were cut off");
@@ -329,7 +339,7 @@ impl Listeners {
 #[derive(Clone)]
 struct Server {
     served: Arc<Served>,
-    /// `None` for the rescue console.
+    /// This is `None` for the rescue console.
     node: Option<Node>,
     connections: ConnectionTable,
     stop: watch::Receiver<bool>,
@@ -340,45 +350,47 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = asked_to_stop(&mut self.stop) => return,
+                () = stop_requested(&mut self.stop) => return,
             };
+
             match accepted {
                 // A client that connected while this process was paused has moved to another node.
                 Ok(_) if pulse::just_stood_still() => {}
                 Ok((stream, address)) => {
-                    let came = time::mono();
+                    let accepted_at = time::mono();
                     let slot = tokio::select! {
                         slot = self.connections.admit(address.ip()) => slot,
-                        () = asked_to_stop(&mut self.stop) => return,
+                        () = stop_requested(&mut self.stop) => return,
                     };
                     let Some(slot) = slot else {
-                        self.note_rejection(
+                        self.record_rejection(
                             "connections_of_one_address",
                             "all connections that one address may have are busy; see `connections_per_address`",
                             address.ip(),
                         );
                         continue;
                     };
-                    if came.elapsed() >= ANSWER_TIMEOUT {
-                        self.note_rejection(
+                    if accepted_at.elapsed() >= ANSWER_TIMEOUT {
+                        self.record_rejection(
                             "connections_full",
                             "all connections that may be are busy, and new ones wait",
                             address.ip(),
                         );
                     }
+
                     let server = self.clone();
                     match tls.clone() {
                         Some(tls) => worker::spawn_for_request(
                             "connection",
-                            server.converse_tls(stream, tls, address, slot),
+                            server.serve_tls_connection(stream, tls, address, slot),
                         ),
                         None => worker::spawn_for_request(
                             "connection",
-                            server.converse(stream, Peer::Tcp(address), slot),
+                            server.serve_connection(stream, Peer::Tcp(address), slot),
                         ),
                     };
                 }
-                Err(error) => pause(&error).await,
+                Err(error) => pause_after_accept_error(&error).await,
             }
         }
     }
@@ -387,32 +399,34 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = asked_to_stop(&mut self.stop) => {
+                () = stop_requested(&mut self.stop) => {
                     let _gone = std::fs::remove_file(&path);
                     return;
                 }
             };
+
             match accepted {
                 Ok((stream, _)) => {
-                    // A second check, in addition to the file's mode.
-                    let me = rustix::process::geteuid().as_raw();
+                    // The file's mode already keeps other users out. This check is a second line of
+                    // defence.
+                    let own_uid = rustix::process::geteuid().as_raw();
                     if stream
                         .peer_cred()
-                        .is_ok_and(|peer| peer.uid() == me || peer.uid() == 0)
+                        .is_ok_and(|peer| peer.uid() == own_uid || peer.uid() == 0)
                         && let Some(slot) = self.connections.admit(Ipv4Addr::LOCALHOST.into()).await
                     {
                         worker::spawn(
                             "connection",
-                            self.clone().converse(stream, Peer::Local, slot),
+                            self.clone().serve_connection(stream, Peer::Local, slot),
                         );
                     }
                 }
-                Err(error) => pause(&error).await,
+                Err(error) => pause_after_accept_error(&error).await,
             }
         }
     }
 
-    fn note_rejection(&self, code: &'static str, text: &str, from: IpAddr) {
+    fn record_rejection(&self, code: &'static str, text: &str, from: IpAddr) {
         if let Some(node) = &self.node {
             node.refusals.record_rejection(Rejection {
                 bucket: None,
@@ -427,7 +441,7 @@ impl Server {
 
     /// The handshake runs in the connection's own task, so a slow one holds a slot but delays
     /// nobody.
-    async fn converse_tls(
+    async fn serve_tls_connection(
         self,
         stream: TcpStream,
         tls: Tls,
@@ -436,16 +450,16 @@ impl Server {
     ) {
         let stream = tokio::select! {
             stream = Box::pin(tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone())) => stream.map(Box::new),
-            _how = slot.connection.overstayed() => return,
+            _reason = slot.connection.timed_out() => return,
         };
         match stream {
-            Ok(stream) => Box::pin(self.converse(stream, Peer::Tls(address), slot)).await,
-            Err(Some(why)) => self.note_rejection("tls_handshake", &why, address.ip()),
+            Ok(stream) => Box::pin(self.serve_connection(stream, Peer::Tls(address), slot)).await,
+            Err(Some(reason)) => self.record_rejection("tls_handshake", &reason, address.ip()),
             Err(None) => {}
         }
     }
 
-    async fn converse<S>(self, stream: S, peer: Peer, slot: ConnectionSlot)
+    async fn serve_connection<S>(self, stream: S, peer: Peer, slot: ConnectionSlot)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -456,28 +470,29 @@ impl Server {
             ..
         } = self;
         let connection = Arc::clone(&slot.connection);
-        let conversation = Conversation {
+        let conversation = ConnectionContext {
             served,
             connections,
             connection,
             peer,
             standstills: pulse::standstills(),
         };
+
         let mut stream = stream;
         // Everything after the fast path is boxed, so that an idle connection does not pay for its
         // size.
         match quick::serve(&mut stream, &conversation, stop.clone()).await {
-            quick::Ended::Library(before) => {
-                Box::pin(Self::converse_by_library(
+            quick::FastPathEnd::NeedsHyper(buffered) => {
+                Box::pin(Self::serve_with_hyper(
                     Box::new(stream),
-                    before,
+                    buffered,
                     conversation,
                     &slot,
                     stop,
                 ))
                 .await
             }
-            quick::Ended::Over => {
+            quick::FastPathEnd::Close => {
                 let _gone = Box::new(Lingering::new(
                     Box::new(stream) as Box<dyn AnyStream>,
                     Arc::clone(&slot.connection),
@@ -486,14 +501,14 @@ impl Server {
                 .shutdown()
                 .await;
             }
-            quick::Ended::Cut => {}
+            quick::FastPathEnd::Cut => {}
         }
     }
 
-    async fn converse_by_library(
+    async fn serve_with_hyper(
         stream: Box<dyn AnyStream>,
-        before: BytesMut,
-        conversation: Conversation,
+        buffered: BytesMut,
+        conversation: ConnectionContext,
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
     ) {
@@ -503,6 +518,7 @@ impl Server {
             stream,
             cork: cork.clone(),
         };
+
         let service = service_fn(move |request: Request<Incoming>| {
             let is_http_1 = request.version() <= Version::HTTP_11;
             let is_http_2_upload = !is_http_1 && !request.body().is_end_stream();
@@ -523,7 +539,9 @@ impl Server {
                         .headers_mut()
                         .insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
-                if let Some(cork) = upload_cork.filter(|_| !response.status().is_success()) {
+                if let Some(cork) = upload_cork
+                    && !response.status().is_success()
+                {
                     cork.hold_until_yield();
                 }
                 response.extensions_mut().extend(spellings.clone());
@@ -533,23 +551,25 @@ impl Server {
 
         let builder = builder();
         let stream = TokioIo::new(
-            Lingering::new(stream, Arc::clone(&slot.connection), stop.clone()).behind(before),
+            Lingering::new(stream, Arc::clone(&slot.connection), stop.clone())
+                .with_buffered(buffered),
         );
         let mut connection = pin!(builder.serve_connection(stream, service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = asked_to_stop(&mut stop) => {
+            () = stop_requested(&mut stop) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            how = slot.connection.overstayed() => {
-                if how == Overstayed::Resting {
+            reason = slot.connection.timed_out() => {
+                if reason == CloseReason::Idle {
                     connection.as_mut().graceful_shutdown();
-                    let _said_goodbye = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
+                    let _closed = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
                 }
                 Ok(())
             }
         };
+
         if let Err(error) = ended {
             tracing::debug!(%error, "a connection ended in an error");
         }
@@ -569,8 +589,8 @@ fn builder() -> auto::Builder<CorkingExecutor> {
         // Our timeouts are stricter (`lingering_close`, `connection`). hyper's counts idle time
         // between requests as part of a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
-        // No `pipeline_flush`: with it hyper 1.12 never sends the 400 or 431 for a head that it
-        // cannot read.
+        // `pipeline_flush` stays off, because with it hyper 1.12 never sends the 400 or 431 for a
+        // head that it cannot read.
         .max_buf_size(HEAD_BYTES_MAX);
     builder
         .http2()
@@ -586,7 +606,7 @@ fn builder() -> auto::Builder<CorkingExecutor> {
     builder
 }
 
-async fn pause(error: &io::Error) {
+async fn pause_after_accept_error(error: &io::Error) {
     open_files::note(error);
     tracing::warn!(%error, "a connection could not be accepted");
     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -651,7 +671,10 @@ mod tests {
             .await
             .unwrap();
         let (mut client, stream) = tokio::io::duplex(4096);
-        ringfort_runtime::worker::spawn("connection", server.converse(stream, Peer::Local, slot));
+        ringfort_runtime::worker::spawn(
+            "connection",
+            server.serve_connection(stream, Peer::Local, slot),
+        );
 
         // The preface, empty SETTINGS, and HEADERS for `POST http://a/` without END_STREAM.
         let request =
@@ -697,7 +720,7 @@ mod tests {
                     drop(client);
                 };
                 tokio::join!(
-                    Box::pin(server.clone().converse(stream, Peer::Local, slot)),
+                    Box::pin(server.clone().serve_connection(stream, Peer::Local, slot)),
                     closing
                 );
                 assert_eq!(began.elapsed().as_secs(), ends_after.as_secs(), "{path}");

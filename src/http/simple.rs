@@ -11,7 +11,7 @@ use httparse::EMPTY_HEADER;
 use crate::framing::LINE_BYTES;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
-const BEGINS: [&[u8]; 10] = [
+const REQUEST_PREFIXES: [&[u8]; 10] = [
     b"GET /v1/kv/",
     b"GET /v1/register/",
     b"PUT /v1/kv/",
@@ -23,50 +23,54 @@ const BEGINS: [&[u8]; 10] = [
     b"POST /app/",
     b"PUT /app/",
 ];
-const HEAD_ENDS: u32 = u32::from_be_bytes(*b"\r\n\r\n");
-/// More header fields than devices send.
+const HEAD_END: u32 = u32::from_be_bytes(*b"\r\n\r\n");
+/// The most header fields of a simple request, which is more than devices send.
 const FIELDS_MAX: usize = 24;
 
 /// Takes the first request from the buffer if it is simple. Otherwise the buffer stays unchanged.
-pub fn take(came: &mut BytesMut) -> Option<Request> {
-    if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
+pub fn take(received: &mut BytesMut) -> Option<Request> {
+    if !REQUEST_PREFIXES
+        .iter()
+        .any(|prefix| received.starts_with(prefix))
+    {
         return None;
     }
-    take_any_path(came)
+    take_any_path(received)
 }
 
-/// Like [`take`], on the port of the app's pages.
-pub(super) fn take_for_web(came: &mut BytesMut) -> Option<Request> {
-    if came.starts_with(b"GET /") {
-        take_any_path(came)
+/// Takes a request like [`take`] on the port of the app's pages, where a `GET` may have any path.
+pub(super) fn take_for_web(received: &mut BytesMut) -> Option<Request> {
+    if received.starts_with(b"GET /") {
+        take_any_path(received)
     } else {
-        take(came)
+        take(received)
     }
 }
 
-fn take_any_path(came: &mut BytesMut) -> Option<Request> {
-    let head_bytes = head_bytes(came).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
-    let head = Bytes::copy_from_slice(came.get(..head_bytes)?);
-    let (mut request, body_bytes) = read(&head)?;
-    let body = came.get(head_bytes..)?.get(..body_bytes)?;
+fn take_any_path(received: &mut BytesMut) -> Option<Request> {
+    let head_bytes = head_bytes(received).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
+    let head = Bytes::copy_from_slice(received.get(..head_bytes)?);
+    let (mut request, body_bytes) = parse_head(&head)?;
+
+    let body = received.get(head_bytes..)?.get(..body_bytes)?;
     if !body.is_empty() {
         *request.body_mut() = Body::from(Bytes::copy_from_slice(body));
     }
-    came.advance(head_bytes + body_bytes);
+    received.advance(head_bytes + body_bytes);
     Some(request)
 }
 
-/// The length of the head. `None` if it has not ended, or has a bare line feed, which the parser
-/// would take for a line end.
-fn head_bytes(came: &[u8]) -> Option<usize> {
+/// Returns the length of the head. Returns `None` if it has not ended, or has a bare line feed,
+/// which the parser would take for a line end.
+fn head_bytes(received: &[u8]) -> Option<usize> {
     let mut last_four = 0_u32;
-    let mut rest = came;
+    let mut rest = received;
     while let [byte, after @ ..] = rest {
         (last_four, rest) = (last_four << 8 | u32::from(*byte), after);
-        if last_four == HEAD_ENDS {
-            return Some(came.len() - rest.len());
+        if last_four == HEAD_END {
+            return Some(received.len() - rest.len());
         }
-        if *byte == b'\n' && last_four & 0xffff != HEAD_ENDS & 0xffff {
+        if *byte == b'\n' && last_four & 0xffff != HEAD_END & 0xffff {
             return None;
         }
     }
@@ -74,35 +78,37 @@ fn head_bytes(came: &[u8]) -> Option<usize> {
 }
 
 /// Parses a head. Also returns the length of the body.
-fn read(head: &Bytes) -> Option<(Request, usize)> {
+fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
     let mut fields = [EMPTY_HEADER; FIELDS_MAX];
     let mut parsed = httparse::Request::new(&mut fields);
     if !parsed.parse(head).ok()?.is_complete() || parsed.version != Some(1) {
         return None;
     }
+
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
     *request.uri_mut() = Uri::from_maybe_shared(head.slice_ref(parsed.path?.as_bytes())).ok()?;
+
     let mut headers = HeaderMap::with_capacity(parsed.headers.len());
     let mut body_bytes = None;
     for field in parsed.headers {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
         if name == header::CONTENT_LENGTH {
             let is_number = !field.value.is_empty() && field.value.iter().all(u8::is_ascii_digit);
-            let length = std::str::from_utf8(field.value)
-                .ok()
-                .filter(|_| is_number)?
-                .parse()
-                .ok()?;
-            // `framing` refuses a padded length.
+            if !is_number {
+                return None;
+            }
+            let length = std::str::from_utf8(field.value).ok()?.parse().ok()?;
+
+            // A padded length is left to `framing`, which refuses it.
             let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
             let is_short = line.iter().take(LINE_BYTES).any(|byte| *byte == b'\n');
             if !is_short || body_bytes.replace(length).is_some() {
                 return None;
             }
         } else if name == header::CONNECTION && field.value.eq_ignore_ascii_case(b"keep-alive") {
-            // This is the default anyway.
-        } else if is_of_the_connection(&name) {
+            // Keep-alive is the default of HTTP/1.1, so this field changes nothing.
+        } else if affects_connection(&name) {
             return None;
         }
         headers.append(
@@ -110,12 +116,13 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
             HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?,
         );
     }
+
     *request.headers_mut() = headers;
     Some((request, body_bytes.unwrap_or(0)))
 }
 
 /// Whether a field affects the connection or the body's framing.
-fn is_of_the_connection(name: &HeaderName) -> bool {
+fn affects_connection(name: &HeaderName) -> bool {
     [
         header::CONNECTION,
         header::TRANSFER_ENCODING,
@@ -139,8 +146,8 @@ mod tests {
 
     #[test]
     fn simple_requests_are_taken_one_after_another() {
-        let mut came = BytesMut::from(format!("{GET}{PUT}GET /v1").as_str());
-        let get = take(&mut came).unwrap();
+        let mut received = BytesMut::from(format!("{GET}{PUT}GET /v1").as_str());
+        let get = take(&mut received).unwrap();
         assert_eq!(
             (get.method().as_str(), get.uri().path(), get.uri().query()),
             ("GET", "/v1/kv/b/k", Some("r=2"))
@@ -152,8 +159,11 @@ mod tests {
             ),
             (&b"a"[..], Some(0))
         );
-        assert_eq!(take(&mut came).unwrap().body().size_hint().exact(), Some(3));
-        assert!(take(&mut came).is_none() && came == "GET /v1");
+        assert_eq!(
+            take(&mut received).unwrap().body().size_hint().exact(),
+            Some(3)
+        );
+        assert!(take(&mut received).is_none() && received == "GET /v1");
     }
 
     #[test]
@@ -176,9 +186,9 @@ mod tests {
             GET.replace("Host: a", &"x: y\r\n".repeat(100)),
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
-            let mut came = BytesMut::from(other.as_str());
+            let mut received = BytesMut::from(other.as_str());
             assert!(
-                take(&mut came).is_none() && came == other.as_str(),
+                take(&mut received).is_none() && received == other.as_str(),
                 "{other:?}"
             );
         }

@@ -21,8 +21,8 @@ pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
     Ok(name)
 }
 
-/// For actions that need the `data` scope besides the `operate` of their route. Fails with a 403,
-/// or with a 404 if there is no such sink.
+/// Checks the `data` scope, for actions that need it besides the `operate` scope of their route.
+/// Fails with a 403, or with a 404 if there is no such sink.
 pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
         node.sinks.view(name, false).await?;
@@ -31,14 +31,14 @@ pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), 
 }
 
 fn period(field: &str, text: &str) -> Result<Period, Problem> {
-    let wrong = || {
+    let invalid = || {
         format!(
             "{field}: `{}` is no time; write {FORMS}",
             text.escape_debug()
         )
     };
     Period::parse(text)
-        .ok_or_else(|| Problem::unprocessable("out_of_range", wrong()).in_field(field))
+        .ok_or_else(|| Problem::unprocessable("out_of_range", invalid()).in_field(field))
 }
 
 /// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it
@@ -54,6 +54,7 @@ pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u
         .map(|from| period("from", from))
         .transpose()?
         .map_or(day_before, |from| from.first_ms);
+
     // A writer whose clock is ahead may have begun the next hour.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
@@ -85,8 +86,8 @@ mod tests {
             of(Some("1970-01-01 02:00"), Some("1970-01-01")),
             Some((2 * HOUR_MS, DAY_MS - 1))
         );
-        for wrong in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
-            assert_eq!(of(Some(wrong), Some("1970-01-03")), None, "{wrong}");
+        for invalid in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
+            assert_eq!(of(Some(invalid), Some("1970-01-03")), None, "{invalid}");
         }
     }
 }

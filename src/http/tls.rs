@@ -31,25 +31,25 @@ const RECORD_HEADER_BYTES: usize = 5;
 /// Tells a browser to use only TLS for a year.
 pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
-/// A client that sends plain HTTP here may already have exposed its token. A redirect would only
-/// hide that.
-const PLAIN_HTTP: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
+/// The response to plain HTTP on a TLS port. The client may already have exposed its token, and a
+/// redirect would only hide that.
+const PLAIN_HTTP_MESSAGE: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
 
 /// The configuration that all TLS listeners share, with the current certificate.
 #[derive(Clone)]
-pub struct Tls(Arc<RwLock<Configs>>);
+pub struct Tls(Arc<RwLock<ServerConfigs>>);
 
-/// The two differ only in whose cipher order wins.
-struct Configs {
+/// Two server configurations that differ only in whose cipher order wins.
+struct ServerConfigs {
     by_client: Arc<ServerConfig>,
     by_server: Arc<ServerConfig>,
 }
 
-impl Configs {
-    /// AES-128 comes with SHA-256, which processors have in hardware. Most clients would choose
-    /// AES-256 with the slower SHA-384. A client that prefers ChaCha20 has no AES hardware, and
-    /// keeps its choice.
+impl ServerConfigs {
+    /// Chooses the configuration for a client's cipher suites. AES-128 comes with SHA-256, which
+    /// processors have in hardware. Most clients would choose AES-256 with the slower SHA-384. A
+    /// client that prefers ChaCha20 has no AES hardware, and keeps its choice.
     fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
         let known = &self.by_client.crypto_provider().cipher_suites;
         let first = offered
@@ -96,12 +96,12 @@ impl Tls {
     ) -> Result<TlsStream<TcpStream>, Option<String>> {
         let stopped = stop.clone();
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.shake(stream, connection, stopped)) => done.unwrap_or(Err(None)),
+            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept(stream, connection, stopped)) => done.unwrap_or(Err(None)),
             _ = stop.wait_for(|stop| *stop) => Err(None),
         }
     }
 
-    async fn shake(
+    async fn accept(
         &self,
         stream: TcpStream,
         connection: Arc<OpenConnection>,
@@ -117,7 +117,8 @@ impl Tls {
                 "it does not speak TLS: http:// was asked where https:// is served".to_owned(),
             ));
         }
-        let shaken = async {
+
+        let result = async {
             let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let config = self
                 .0
@@ -126,13 +127,14 @@ impl Tls {
             start.into_stream(config).await
         }
         .await;
-        shaken.map_err(|error| {
+
+        result.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
             // Report only TLS errors. A disconnect says nothing about its cause.
-            let told = error
+            let is_tls_error = error
                 .get_ref()
                 .is_some_and(|inner| inner.is::<rustls::Error>());
-            told.then(|| error.to_string())
+            is_tls_error.then(|| error.to_string())
         })
     }
 }
@@ -142,7 +144,7 @@ impl Tls {
 fn configure(
     certificate: Arc<CertifiedKey>,
     fragment_bytes: Option<usize>,
-) -> Result<Configs, rustls::Error> {
+) -> Result<ServerConfigs, rustls::Error> {
     #[expect(
         deprecated,
         reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)"
@@ -151,6 +153,7 @@ fn configure(
     provider
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+
     let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
@@ -159,11 +162,12 @@ fn configure(
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.max_fragment_size = fragment_bytes;
     config.ticketer = ring::Ticketer::new()?;
-    // A device has one connection at a time.
+    // One ticket is enough, because a device has one connection at a time.
     config.send_tls13_tickets = 1;
+
     let by_client = Arc::new(config.clone());
     config.ignore_client_order = true;
-    Ok(Configs {
+    Ok(ServerConfigs {
         by_client,
         by_server: Arc::new(config),
     })
@@ -176,11 +180,12 @@ async fn refuse_plain(
     connection: Arc<OpenConnection>,
     stop: watch::Receiver<bool>,
 ) {
-    let answer = format!(
-        "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{PLAIN_HTTP}",
-        PLAIN_HTTP.len()
+    let response = format!(
+        "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{PLAIN_HTTP_MESSAGE}",
+        PLAIN_HTTP_MESSAGE.len()
     );
+
     let mut stream = Lingering::new(stream, connection, stop);
-    let _gone = stream.write_all(answer.as_bytes()).await;
+    let _gone = stream.write_all(response.as_bytes()).await;
     let _gone = stream.shutdown().await;
 }

@@ -62,7 +62,8 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
     response
 }
 
-/// The gate counts the calls of the handler, but never sees the requests that are refused here.
+/// Counts a request that is refused here. The gate counts the calls of the handler, but never sees
+/// these requests.
 fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     if request.uri().path() == READY_PATH {
         return;
@@ -71,10 +72,10 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     node.web.count_refusal();
     // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is
     // routine.
-    let is_shut_out = problem.status == StatusCode::UNAUTHORIZED
+    let is_program_refused = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !shows_response(request);
-    if problem.status.is_server_error() || is_shut_out {
+    if problem.status.is_server_error() || is_program_refused {
         let token = if sign_in::authorize(node, request).is_ok() {
             USERS
         } else {
@@ -98,11 +99,10 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
     let path = request.uri().path();
     if path == READY_PATH {
         readiness::check(node)?;
-        return node
-            .web
-            .pages()
-            .map(|_| readiness::READY.into_response())
-            .ok_or_else(app_unavailable);
+        if node.web.pages().is_none() {
+            return Err(app_unavailable());
+        }
+        return Ok(readiness::READY.into_response());
     }
     if path.starts_with(RESERVED_PREFIX) {
         return Box::pin(sign_in::respond(node, request)).await;
@@ -138,8 +138,8 @@ async fn call_handler(
     request: &mut Request,
 ) -> Result<Response, Problem> {
     let node = &gate.node;
-    let row = gate.table.find(request.method(), path::APP_PREFIX);
-    let Some((row, handler)) = row.and_then(|row| Some((row, row.route.direct?))) else {
+    let entry = gate.table.find(request.method(), path::APP_PREFIX);
+    let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct?))) else {
         return Ok(cors::preflight(node, request, HANDLER_METHODS)
             .unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
     };
@@ -167,14 +167,13 @@ async fn call_handler(
     request
         .extensions_mut()
         .insert(PagePolicy(pages.policy().clone()));
-    let wants_page =
+    let needs_error_page =
         shows_response(request) && !request.headers().contains_key(header::AUTHORIZATION);
     let mut response = gate
-        .enter_directly(row, std::mem::take(request), handler)
+        .enter_directly(entry, std::mem::take(request), handler)
         .await;
 
-    if let Some(ProblemNote { code, detail, .. }) =
-        response.extensions().get().filter(|_| wants_page)
+    if needs_error_page && let Some(ProblemNote { code, detail, .. }) = response.extensions().get()
     {
         let (page, body) =
             sign_in::notice(&Problem::new(response.status(), code, detail.clone()), None)
@@ -185,8 +184,8 @@ async fn call_handler(
     Ok(response)
 }
 
-/// On a public path, a request that may not act for a user is a visitor's. A webhook and a foreign
-/// form are such requests.
+/// Identifies the user or visitor. On a public path, a request that may not act for a user is a
+/// visitor's, such as a webhook or a foreign form.
 fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
     match sign_in::authorize(node, request) {
         Ok(caller) => {

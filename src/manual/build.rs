@@ -2,7 +2,7 @@
 //! seen.
 
 fn main() {
-    // Its folder `legal` may not exist yet.
+    // Watch all of `static`, because its folder `legal` may not exist yet.
     println!("cargo:rerun-if-changed=../../static");
     for folder in ["guides", "operation", "reference", "internals"] {
         println!("cargo:rerun-if-changed=../../docs/{folder}");

@@ -140,7 +140,7 @@ pub enum Target {
     Unserved(String),
 }
 
-/// Each page's file and Markdown.
+/// Returns the file and the Markdown of each page.
 pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
     let others = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
     let files = Guides::iter()
@@ -173,7 +173,7 @@ pub fn example(address: &str) -> Option<&'static str> {
         .map(|(_, source)| *source)
 }
 
-/// The address of a file. A `README.md` has that of its folder.
+/// Returns the address of a file. A `README.md` has the address of its folder.
 pub fn address(file: &str) -> String {
     let name = file.strip_prefix("docs/").unwrap_or(file);
     let name = name
@@ -183,17 +183,19 @@ pub fn address(file: &str) -> String {
     name.trim_end_matches('/').to_ascii_lowercase()
 }
 
-/// Where a link in the file `from` leads.
+/// Resolves a link in the file `from`.
 pub fn target(from: &str, link: &str) -> Target {
     if link.starts_with("https://") || link.starts_with("http://") {
         return Target::Web(link.to_owned());
     }
+
     let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
     let file = if path.is_empty() {
         from.to_owned()
     } else {
         resolve(from, path)
     };
+
     let address = address(&file);
     if markdown(&file).is_some() || example(&address).is_some() {
         Target::Served(format!("{HOME}{address}{anchor}"))

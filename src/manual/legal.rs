@@ -13,7 +13,7 @@ pub const MISSING: &str =
 #[allow_missing = true]
 struct Files;
 
-/// CycloneDX in JSON.
+/// Returns the bill of materials for a build target, as CycloneDX in JSON.
 pub fn bill_of_materials(target: &str) -> Option<Cow<'static, [u8]>> {
     Some(Files::get(&format!("{target}.cdx.json"))?.data)
 }

@@ -22,7 +22,7 @@ mod view;
 /// The path of the index. All other pages are below it.
 pub const HOME: &str = "/manual/";
 
-/// All pages, in the order of their addresses. So the index is the first.
+/// All pages in the order of their addresses, so the index is the first.
 static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
     let mut pages: Vec<Page> = files::pages()
         .map(|(file, text)| markdown::render(&file, &text))
@@ -31,16 +31,16 @@ static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
     pages
 });
 
-/// What a visitor asks for, and what the console adds to each page.
+/// A visitor's request, with what the console adds to each page.
 #[derive(Debug, Clone, Copy)]
 pub struct Visit<'v> {
-    /// Such as `/manual/guides/start`.
+    /// The requested path, such as `/manual/guides/start`.
     pub path: &'v str,
-    /// What to search for; empty for no search. Only the index searches.
+    /// The search text, which is empty for no search. Only the index page searches.
     pub query: &'v str,
     /// The raw path and query, to come back to after a change of the theme.
-    pub here: &'v str,
-    /// `auto`, `light` or `dark`.
+    pub current_url: &'v str,
+    /// The colour theme: `auto`, `light` or `dark`.
     pub theme: &'v str,
     /// Gives the address of one of the console's static files.
     pub asset: fn(&str) -> String,
@@ -57,10 +57,10 @@ pub enum Content {
     NotFound(String),
 }
 
-/// The page, the search results or the example that a visitor asks for.
+/// Returns the page, the search results or the example that a visitor requests.
 ///
 /// # Errors
-/// Where a template fails, which is a bug.
+/// Fails if a template cannot be rendered, which is a bug.
 pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
     let Some(address) = visit.path.strip_prefix(HOME) else {
         return view::not_found(visit).map(Content::NotFound);

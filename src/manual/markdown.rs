@@ -16,6 +16,7 @@ pub fn render(file: &str, markdown: &str) -> Page {
         html: String::new(),
         sections: Vec::new(),
     };
+
     for events in events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. }))) {
         let section = section(file, events, &page.sections);
         html::push_html(
@@ -24,6 +25,7 @@ pub fn render(file: &str, markdown: &str) -> Page {
         );
         page.sections.push(section);
     }
+
     page.html.shrink_to_fit();
     page
 }
@@ -40,6 +42,7 @@ fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
             .take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))),
     );
     let anchor = anchor(&heading, earlier);
+
     let text = plain_text(events.iter());
     let lowercase = text.to_ascii_lowercase();
     Section {
@@ -58,6 +61,7 @@ fn anchor(heading: &str, earlier: &[Section]) -> String {
         .chars()
         .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
     let plain = kept.collect::<String>().to_lowercase().replace(' ', "-");
+
     let mut anchor = plain.clone();
     let mut repeats = 0;
     while earlier.iter().any(|section| section.anchor == anchor) {
@@ -85,16 +89,16 @@ fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
     links
 }
 
-/// The words of some events, with one blank between them and a dot after each cell of a table.
+/// Returns the text of the events, with one space between words and a dot after each table cell.
 fn plain_text<'e>(events: impl Iterator<Item = &'e Event<'e>>) -> String {
     let mut text = String::new();
     for event in events {
-        if let Event::Text(words)
-        | Event::Code(words)
-        | Event::Html(words)
-        | Event::InlineHtml(words) = event
+        if let Event::Text(content)
+        | Event::Code(content)
+        | Event::Html(content)
+        | Event::InlineHtml(content) = event
         {
-            text.push_str(words);
+            text.push_str(content);
         } else if matches!(event, Event::End(TagEnd::TableCell)) {
             text.push_str(" · ");
         } else if !is_inline_markup(event) {
@@ -112,7 +116,8 @@ fn is_inline_markup(event: &Event<'_>) -> bool {
     )
 }
 
-/// The events of one section, with our own HTML in place of the library's where that differs.
+/// Returns the events of one section, with our own HTML in place of the library's where that
+/// differs.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the library renders all other events"
@@ -139,13 +144,13 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
             },
             Event::End(TagEnd::Link) => rewritten.push(raw(link_end.to_owned())),
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
-            // What scrolls sideways needs the focus, or a keyboard cannot scroll it.
+            // An element that scrolls sideways must be focusable, or a keyboard cannot scroll it.
             Event::Start(Tag::CodeBlock(_)) => {
                 rewritten.push(raw("<pre tabindex=\"0\"><code>".to_owned()))
             }
             Event::Start(Tag::Table(columns)) => {
                 rewritten.push(raw("<div class=\"scroll\" tabindex=\"0\">".to_owned()));
-                // The library aligns columns with inline styles.
+                // The alignment is dropped, because the library would render it as inline styles.
                 rewritten.push(Event::Start(Tag::Table(vec![
                     Alignment::None;
                     columns.len()
@@ -160,8 +165,8 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
     rewritten
 }
 
-/// Unlike the library, this escapes quotes in text too. Behind a proxy the console takes each `="/`
-/// for the start of an address and rewrites it, which would change the examples.
+/// Escapes text for HTML, and unlike the library also its quotes. Behind a proxy the console takes
+/// each `="/` for the start of an address and rewrites it, which would change the examples.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -6,9 +6,9 @@ use crate::files::Target;
 
 #[derive(Debug)]
 pub struct Page {
-    /// Below `/manual/`; empty for the index.
+    /// The path below `/manual/`, which is empty for the index.
     pub address: String,
-    /// Without the frame.
+    /// The page's own HTML, without the header and navigation around it.
     pub html: String,
     pub sections: Vec<Section>,
 }
@@ -33,12 +33,12 @@ pub struct Link {
 }
 
 impl Page {
-    /// Its first heading.
+    /// Returns the page's first heading.
     pub fn title(&self) -> &str {
         self.sections.first().map_or("", |section| &section.heading)
     }
 
-    /// Its sections of the second level, which make up its table of contents.
+    /// Returns the sections of the second level, which make up the page's table of contents.
     pub fn chapters(&self) -> impl Iterator<Item = &Section> {
         self.sections
             .iter()

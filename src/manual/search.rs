@@ -7,15 +7,15 @@ use std::cmp::Reverse;
 
 use crate::page::{Page, Section};
 
-/// Characters of a query that count: room for a pasted error message.
+/// Only this many characters of a query count, which leaves room for a pasted error message.
 pub const QUERY_CHARS_MAX: usize = 100;
-/// Words of a query that count. Each costs at most one scan of the manual.
+/// Only this many words of a query count. Each costs at most one scan of the manual.
 const WORDS_MAX: usize = 8;
 /// People type whole questions, and a section need not contain these words of them.
-const FILLERS: [&str; 12] = [
+const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
-/// Results that are shown. Whoever gets more adds a word.
+/// The most results that are shown. A user who gets more can add a word.
 const HITS_MAX: usize = 30;
 /// Occurrences of a word that raise a section's rank, so that long sections do not always win.
 const OCCURRENCES_MAX: usize = 4;
@@ -27,10 +27,10 @@ const EXCERPT_LEAD_BYTES: usize = 60;
 const EXCERPT_BYTES: usize = 240;
 
 #[derive(Debug)]
-pub struct Results<'m> {
-    /// The words that counted.
+pub struct SearchResults<'m> {
+    /// The query as it was searched, cut to its limits.
     pub query: String,
-    /// The best first.
+    /// The results that are shown, with the best first.
     pub hits: Vec<Hit<'m>>,
     /// How many sections match, shown or not.
     pub count: usize,
@@ -40,18 +40,18 @@ pub struct Results<'m> {
 pub struct Hit<'m> {
     pub page: &'m Page,
     pub section: &'m Section,
-    pub excerpt: Vec<Piece<'m>>,
+    pub excerpt: Vec<ExcerptPart<'m>>,
 }
 
 /// A part of an excerpt, not yet escaped.
 #[derive(Debug)]
-pub struct Piece<'m> {
+pub struct ExcerptPart<'m> {
     pub text: &'m str,
     pub is_match: bool,
 }
 
 /// Searches the pages.
-pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
+pub fn find<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     let query: String = query.trim_start().chars().take(QUERY_CHARS_MAX).collect();
     let query = query
         .split_whitespace()
@@ -59,14 +59,16 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
         .collect::<Vec<_>>()
         .join(" ");
     let phrase = query.to_ascii_lowercase();
+
     // People paste words with their quotes and full stops.
     let words = phrase
         .split(' ')
         .map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
     let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-    if !words.iter().all(|word| FILLERS.contains(word)) {
-        words.retain(|word| !FILLERS.contains(word));
+    if !words.iter().all(|word| STOP_WORDS.contains(word)) {
+        words.retain(|word| !STOP_WORDS.contains(word));
     }
+
     let sections = pages
         .iter()
         .flat_map(|page| page.sections.iter().map(move |section| (page, section)));
@@ -74,6 +76,7 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
         .filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section)))
         .collect();
     ranked.sort_by_key(|(rank, page, _)| (is_background(page), Reverse(*rank)));
+
     let best = ranked.iter().take(HITS_MAX);
     let hits = best
         .map(|(_, page, section)| Hit {
@@ -82,7 +85,7 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
             excerpt: excerpt(section, &words),
         })
         .collect();
-    Results {
+    SearchResults {
         query,
         hits,
         count: ranked.len(),
@@ -94,7 +97,7 @@ fn is_background(page: &Page) -> bool {
     page.address.starts_with("internals/") || page.address == "changelog"
 }
 
-/// Higher is better. None if the section lacks a word.
+/// Ranks a section, where higher is better. Returns `None` if the section lacks a word.
 fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
     let mut rank = 0;
     for word in words {
@@ -104,18 +107,17 @@ fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<
         if occurrences == 0 {
             return None;
         }
+
         let has_word = |heading: &&str| {
             matches(&heading.to_ascii_lowercase(), word)
                 .next()
                 .is_some()
         };
-        rank += occurrences
-            + BONUS
-                * [section.heading.as_str(), page.title()]
-                    .into_iter()
-                    .filter(has_word)
-                    .count();
+        let headings = [section.heading.as_str(), page.title()];
+        let heading_matches = headings.into_iter().filter(has_word).count();
+        rank += occurrences + BONUS * heading_matches;
     }
+
     if words.len() > 1 && section.lowercase.contains(phrase) {
         rank += BONUS * words.len();
     }
@@ -134,7 +136,7 @@ fn begins_word(text: &str, at: usize) -> bool {
 }
 
 /// The text around the first match of the longest word, which is likely the rarest.
-fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<Piece<'m>> {
+fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
     let text = section
         .text
         .strip_prefix(&section.heading)
@@ -144,46 +146,51 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<Piece<'m>> {
         .lowercase
         .split_at(section.text.len() - text.len())
         .1;
+
     let longest = words.iter().max_by_key(|word| word.len());
     let first = longest
         .and_then(|word| matches(lowercase, word).next())
         .unwrap_or(0);
     let start =
-        blank_before(text, first.saturating_sub(EXCERPT_LEAD_BYTES)).map_or(0, |blank| blank + 1);
-    let end = blank_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
-    let plain = |text| Piece {
+        space_before(text, first.saturating_sub(EXCERPT_LEAD_BYTES)).map_or(0, |space| space + 1);
+    let end = space_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
+
+    let plain = |text| ExcerptPart {
         text,
         is_match: false,
     };
     let mut pieces = Vec::from_iter((start > 0).then(|| plain("… ")));
-    let mut done = start;
+    let mut copied_to = start;
     for at in (start..end).filter(|at| text.is_char_boundary(*at) && begins_word(text, *at)) {
         let found = words
             .iter()
             .filter(|word| lowercase[at..end].starts_with(**word))
             .map(|word| word.len())
             .max();
-        if let Some(length) = found.filter(|_| at >= done) {
+        if let Some(length) = found
+            && at >= copied_to
+        {
             pieces.extend([
-                plain(&text[done..at]),
-                Piece {
+                plain(&text[copied_to..at]),
+                ExcerptPart {
                     text: &text[at..at + length],
                     is_match: true,
                 },
             ]);
-            done = at + length;
+            copied_to = at + length;
         }
     }
-    pieces.push(plain(&text[done..end]));
+
+    pieces.push(plain(&text[copied_to..end]));
     pieces.extend((end < text.len()).then(|| plain(" …")));
     pieces
 }
 
-fn blank_before(text: &str, at: usize) -> Option<usize> {
+fn space_before(text: &str, at: usize) -> Option<usize> {
     text.bytes().take(at).rposition(|byte| byte == b' ')
 }
 
-fn blank_after(text: &str, at: usize) -> Option<usize> {
+fn space_after(text: &str, at: usize) -> Option<usize> {
     text.bytes()
         .skip(at)
         .position(|byte| byte == b' ')

@@ -7,11 +7,11 @@ use crate::files::Target;
 use crate::page::Page;
 use crate::{Content, HOME, PAGES, Visit, content, files, markdown, page_at, search, section_text};
 
-fn ask(path: &str, query: &str) -> Content {
+fn request(path: &str, query: &str) -> Content {
     content(Visit {
         path,
         query,
-        here: path,
+        current_url: path,
         theme: "dark",
         asset: |name| format!("/static/0/{name}"),
     })
@@ -19,7 +19,7 @@ fn ask(path: &str, query: &str) -> Content {
 }
 
 fn html(path: &str, query: &str) -> String {
-    let Content::Page(html) = ask(path, query) else {
+    let Content::Page(html) = request(path, query) else {
         panic!("{path} is no page")
     };
     html
@@ -196,7 +196,7 @@ fn a_path_gives_a_page_an_example_or_nothing() {
             && start.contains("value=\"dark\" aria-pressed=\"true\"")
     );
     assert_eq!(
-        ask("/manual/examples/gateway.py", ""),
+        request("/manual/examples/gateway.py", ""),
         Content::Example(files::example("examples/gateway.py").unwrap())
     );
     for path in [
@@ -206,7 +206,7 @@ fn a_path_gives_a_page_an_example_or_nothing() {
         "/manual//",
         "/other",
     ] {
-        std::assert_matches!(ask(path, ""), Content::NotFound(_), "{path}");
+        std::assert_matches!(request(path, ""), Content::NotFound(_), "{path}");
     }
 }
 

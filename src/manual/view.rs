@@ -5,28 +5,28 @@ use askama::Template;
 
 use crate::files::Target;
 use crate::page::{Link, Page, Section};
-use crate::search::Results;
+use crate::search::SearchResults;
 use crate::{HOME, Visit};
 
 /// The value and the label of each button of the console's theme form.
 const THEMES: [(&str, &str); 3] = [("auto", "Auto"), ("light", "Light"), ("dark", "Dark")];
 
-/// What `templates/manual/frame.html` needs.
-struct Frame<'f> {
+/// The values for `templates/manual/frame.html`, which surrounds every page.
+struct ManualFrame<'f> {
     visit: Visit<'f>,
     title: &'f str,
     /// What the search field shows.
     query: &'f str,
-    groups: Vec<Group>,
+    groups: Vec<NavigationGroup>,
 }
 
-/// A chapter of the index.
-struct Group {
+/// A group of the navigation, which repeats one chapter of the index.
+struct NavigationGroup {
     heading: &'static str,
-    entries: Vec<Entry>,
+    entries: Vec<NavigationEntry>,
 }
 
-struct Entry {
+struct NavigationEntry {
     name: &'static str,
     path: &'static str,
     is_current: bool,
@@ -35,7 +35,7 @@ struct Entry {
 #[derive(Template)]
 #[template(path = "manual/page.html")]
 struct PageView<'v> {
-    frame: Frame<'v>,
+    frame: ManualFrame<'v>,
     html: &'v str,
     chapters: Vec<&'v Section>,
 }
@@ -43,30 +43,30 @@ struct PageView<'v> {
 #[derive(Template)]
 #[template(path = "manual/results.html")]
 struct ResultsView<'v> {
-    frame: Frame<'v>,
-    results: &'v Results<'v>,
+    frame: ManualFrame<'v>,
+    results: &'v SearchResults<'v>,
 }
 
 #[derive(Template)]
 #[template(path = "manual/not_found.html")]
 struct NotFoundView<'v> {
-    frame: Frame<'v>,
+    frame: ManualFrame<'v>,
 }
 
 pub fn page(visit: Visit<'_>, page: &Page) -> askama::Result<String> {
     PageView {
-        frame: Frame::new(visit, page.title()),
+        frame: ManualFrame::new(visit, page.title()),
         html: &page.html,
         chapters: page.chapters().collect(),
     }
     .render()
 }
 
-pub fn results(visit: Visit<'_>, results: &Results<'_>) -> askama::Result<String> {
+pub fn results(visit: Visit<'_>, results: &SearchResults<'_>) -> askama::Result<String> {
     ResultsView {
-        frame: Frame {
+        frame: ManualFrame {
             query: &results.query,
-            ..Frame::new(visit, "Search")
+            ..ManualFrame::new(visit, "Search")
         },
         results,
     }
@@ -75,12 +75,12 @@ pub fn results(visit: Visit<'_>, results: &Results<'_>) -> askama::Result<String
 
 pub fn not_found(visit: Visit<'_>) -> askama::Result<String> {
     NotFoundView {
-        frame: Frame::new(visit, "No such page"),
+        frame: ManualFrame::new(visit, "No such page"),
     }
     .render()
 }
 
-impl<'f> Frame<'f> {
+impl<'f> ManualFrame<'f> {
     fn new(visit: Visit<'f>, title: &'f str) -> Self {
         let chapters = crate::page_at("").into_iter().flat_map(Page::chapters);
         Self {
@@ -88,7 +88,7 @@ impl<'f> Frame<'f> {
             title,
             query: "",
             groups: chapters
-                .map(|chapter| Group::new(chapter, visit.path))
+                .map(|chapter| NavigationGroup::new(chapter, visit.path))
                 .collect(),
         }
     }
@@ -98,12 +98,12 @@ impl<'f> Frame<'f> {
     }
 }
 
-impl Group {
+impl NavigationGroup {
     fn new(chapter: &'static Section, current: &str) -> Self {
         let entries = chapter
             .links
             .iter()
-            .filter_map(|link| Entry::new(link, current));
+            .filter_map(|link| NavigationEntry::new(link, current));
         Self {
             heading: &chapter.heading,
             entries: entries.collect(),
@@ -115,7 +115,7 @@ impl Group {
     }
 }
 
-impl Entry {
+impl NavigationEntry {
     /// Only a link to a whole page is an entry. It is also the current one on the pages below it.
     fn new(link: &'static Link, current: &str) -> Option<Self> {
         let Target::Served(path) = &link.target else {

@@ -13,9 +13,9 @@ use ringfort_proto::access::credential::Credential;
 #[derive(Clone, Copy)]
 pub struct FileBody;
 
-/// Checks the credential before each piece. The body then fails instead of ending, so no client
-/// takes it for complete. Event streams check for themselves, because they tell the client why they
-/// end.
+/// Checks the credential before each chunk of a download. If it is no longer valid, the body fails
+/// instead of ending, so that no client takes it for complete. Event streams check for themselves,
+/// because they report to the client why they end.
 pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
         && response
@@ -23,16 +23,20 @@ pub fn guard(node: &Node, credential: Option<Credential>, response: Response) ->
             .get(header::CONTENT_TYPE)
             .is_none_or(|kind| kind != "text/event-stream");
     let is_download = is_download || response.extensions().get::<FileBody>().is_some();
-    let Some(credential) = credential.filter(|_| is_download) else {
+    if !is_download {
+        return response;
+    }
+    let Some(credential) = credential else {
         return response;
     };
+
     let node = node.clone();
     response.map(|body| {
         Body::from_stream(
             body.into_data_stream()
-                .map(move |piece| -> Result<_, BoxError> {
+                .map(move |chunk| -> Result<_, BoxError> {
                     node.control.check_credential(&credential)?;
-                    piece.map_err(axum::Error::into_inner)
+                    chunk.map_err(axum::Error::into_inner)
                 }),
         )
     })

@@ -37,6 +37,7 @@ pub(super) fn count(
     else {
         return;
     };
+
     let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
         || route.path.starts_with("/v1/buckets/");
     let bucket = if names_bucket {
@@ -45,8 +46,8 @@ pub(super) fn count(
         None
     };
 
-    if let Some(why) = token_refusal(code, credential) {
-        node.refusals.record_refused_token(why, *from);
+    if let Some(refusal) = token_refusal(code, credential) {
+        node.refusals.record_refused_token(refusal, *from);
     }
     if !is_auth_failure(status) {
         if !is_for_devices(route.need) {
@@ -111,7 +112,7 @@ fn is_auth_failure(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-/// Whose fault a refusal is. `None` if it is ordinary, or has its own alarm.
+/// Returns whose fault a refusal is, or `None` if it is ordinary or has its own alarm.
 fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
     let fault = if status.is_server_error() {
         Fault::Ours

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::{Server, inherit_or_bind};
-use crate::conversation::asked_to_stop;
+use crate::conversation::stop_requested;
 use crate::tls::Tls;
 use ringfort_base::listen::Listen;
 use ringfort_base::sort;
@@ -27,7 +27,8 @@ pub(super) type OpenSockets = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 pub(super) struct WebPort {
     node: Node,
     server: Server,
-    /// The console's listeners that get one for the pages beside them.
+    /// The addresses of the console's listeners. Each gets a listener for the pages on the same IP
+    /// address.
     consoles: Vec<(SocketAddr, Option<Tls>)>,
     sockets: OpenSockets,
     accepting: Vec<JoinHandle<()>>,
@@ -36,7 +37,7 @@ pub(super) struct WebPort {
 }
 
 impl WebPort {
-    /// `None` for the rescue console.
+    /// Starts to listen on the web port, if one is set. Returns `None` for the rescue console.
     pub(super) fn open(
         server: &Server,
         listeners: &[(TcpListener, Option<Tls>)],
@@ -46,12 +47,12 @@ impl WebPort {
         let node = server.node.clone()?;
 
         // Listeners that overlap cannot share a port, so prefer the wider one, and then HTTPS.
-        let mut all = Vec::from_iter(
+        let mut candidates = Vec::from_iter(
             listeners
                 .iter()
-                .filter_map(|(it, tls)| Some((it.local_addr().ok()?, tls.clone()))),
+                .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.clone()))),
         );
-        sort::by_key(&mut all, |(at, tls)| {
+        sort::by_key(&mut candidates, |(at, tls)| {
             (
                 !at.ip().is_unspecified(),
                 at.ip().is_loopback(),
@@ -59,8 +60,9 @@ impl WebPort {
                 at.is_ipv4(),
             )
         });
+
         let mut consoles = Vec::<(SocketAddr, _)>::new();
-        for (address, tls) in all {
+        for (address, tls) in candidates {
             if !consoles
                 .iter()
                 .any(|(chosen, _)| covers(chosen.ip(), address.ip()))
@@ -73,7 +75,7 @@ impl WebPort {
             served: Arc::new(server.served.for_web_port()),
             ..server.clone()
         };
-        let mut this = Self {
+        let mut web_port = Self {
             node,
             server,
             consoles,
@@ -81,8 +83,8 @@ impl WebPort {
             accepting: Vec::new(),
             stop: None,
         };
-        this.listen(inherited);
-        Some(this)
+        web_port.listen(inherited);
+        Some(web_port)
     }
 
     pub(super) async fn run(mut self) {
@@ -91,7 +93,7 @@ impl WebPort {
         loop {
             let WebListeners { port, problem, .. } = self.node.addresses.web.borrow().clone();
             tokio::select! {
-                () = asked_to_stop(&mut self.server.stop) => return self.close().await,
+                () = stop_requested(&mut self.server.stop) => return self.close().await,
                 Ok(()) = settings.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if problem.is_some() => {}
             }
@@ -135,11 +137,11 @@ impl WebPort {
             let mut address = *console;
             address.set_port(port);
 
-            let socket =
-                inherit_or_bind(address, &mut inherited).map_err(|error| describe(port, &error))?;
+            let socket = inherit_or_bind(address, &mut inherited)
+                .map_err(|error| describe_bind_error(port, &error))?;
             let address = socket
                 .local_addr()
-                .map_err(|error| describe(port, &error))?;
+                .map_err(|error| describe_bind_error(port, &error))?;
             bound.push(WebListener {
                 listen: Listen {
                     address,
@@ -176,13 +178,13 @@ impl WebPort {
     }
 }
 
-/// Whether a listener on `wide` also gets the connections for `other`. That for all IPv6 addresses
-/// includes IPv4.
+/// Whether a listener on `wide` also gets the connections for `other`. A listener on all IPv6
+/// addresses also gets those for IPv4.
 fn covers(wide: IpAddr, other: IpAddr) -> bool {
     wide == other || (wide.is_unspecified() && (wide.is_ipv6() || other.is_ipv4()))
 }
 
-fn describe(port: u16, error: &io::Error) -> String {
+fn describe_bind_error(port: u16, error: &io::Error) -> String {
     let is_privileged = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = if is_privileged {
         "; below 1024, the service needs CAP_NET_BIND_SERVICE"

@@ -9,7 +9,7 @@ use super::{is_read, with_query, wrong_method};
 use crate::answer::SharedBody;
 use crate::etag;
 use crate::problem::Problem;
-use crate::range::{self, Wanted};
+use crate::range::{self, RequestedRange};
 use ringfort_apps::pages::{Lookup, Representation, Target};
 use ringfort_base::limits::SMALL_BYTES;
 
@@ -49,24 +49,25 @@ pub(super) fn respond(
         ),
     };
 
-    let gzip = asset
-        .gzip
-        .as_ref()
-        .filter(|_| accepts_gzip(request.headers()));
+    let gzip = match &asset.gzip {
+        Some(gzip) if accepts_gzip(request.headers()) => Some(gzip),
+        Some(_) | None => None,
+    };
     let Representation { etag, body } = gzip.unwrap_or(&asset.plain);
     let size = body.len() as u64;
+
     let mut response = Response::new(Body::empty());
     *response.headers_mut() = HeaderMap::with_capacity(12);
-    match range::wanted(request.headers(), etag.as_bytes(), size) {
+    match range::requested(request.headers(), etag.as_bytes(), size) {
         _ if etag::is_excluded(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }
         _ if etag::is_known(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::NOT_MODIFIED
         }
-        Wanted::Unsatisfiable => return Ok(range::unsatisfiable(size)),
-        Wanted::Whole => *response.body_mut() = body.clone().into(),
-        Wanted::Part(bytes) => {
+        RequestedRange::Unsatisfiable => return Ok(range::unsatisfiable(size)),
+        RequestedRange::Whole => *response.body_mut() = body.clone().into(),
+        RequestedRange::Part(bytes) => {
             let [start, end] =
                 [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(body.len()));
             *response.body_mut() = body.slice(start..end).into();
@@ -100,7 +101,7 @@ pub(super) fn respond(
     Ok(response)
 }
 
-/// A range always refers to the plain file.
+/// Whether the response may be compressed. A range always refers to the plain file.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let is_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));

@@ -28,7 +28,8 @@ use ringfort_runtime::settings::web::without_port;
 pub const CONSOLE_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
-/// Only the browser knows the fragment, which a page's router may need.
+/// This script passes on the URL's fragment, which only the browser knows and a page's router may
+/// need.
 const CONTINUE_SCRIPT: &str =
     "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
 const POLICY: &str =
@@ -45,7 +46,7 @@ pub(super) fn required() -> Problem {
     gate::unauthorized("this needs a sign-in")
 }
 
-/// The signed-in user, if the request may act for them.
+/// Returns the signed-in user, if the request may act for them.
 pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
     let caller = session(node, request).ok_or_else(required)?;
     check_origin(request)?;
@@ -54,8 +55,10 @@ pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Proble
     if needed.iter().any(|scope| caller.scopes.contains(scope)) {
         return Ok(caller);
     }
-    let (needed, has) = (scope::one_of(needed), scope::in_words(&caller.scopes));
-    let detail = format!("this needs the scope {needed}; you have {has}; an admin can change that");
+
+    let (needed, granted) = (scope::one_of(needed), scope::in_words(&caller.scopes));
+    let detail =
+        format!("this needs the scope {needed}; you have {granted}; an admin can change that");
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
@@ -78,7 +81,7 @@ fn session(node: &Node, request: &Request) -> Option<Caller> {
         .ok()
 }
 
-/// Another origin may only link to a page.
+/// Refuses a request from another origin, unless it follows a link to a page.
 fn check_origin(request: &Request) -> Result<(), Problem> {
     let headers = request.headers();
     let is_allowed = if is_read(request) {
@@ -87,11 +90,13 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
         origin::is_same(headers, request.uri(), is_secure(request))
     };
 
+    if is_allowed {
+        return Ok(());
+    }
+
     let detail =
         "this was not sent by a page of the app; nothing was changed; programs use a token instead";
-    is_allowed
-        .then_some(())
-        .ok_or_else(|| Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
+    Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
 }
 
 /// Serves the paths below `/_ringfort/`. The reference is unique because a body is not `Sync`.
@@ -121,7 +126,8 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
                 );
             }
 
-            // Also without a majority, because the next person may use this browser.
+            // The cookie is cleared even if the cluster could not end the session, because the next
+            // person may use this browser.
             let cleared = cookie::clear(is_secure(request), node.cluster.who.cluster);
             Ok(([(header::SET_COOKIE, cleared)], response).into_response())
         }
@@ -139,7 +145,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
                 node.control.catch_up_if_possible().await;
             }
 
-            // Another round through the console would loop.
+            // Without a session, fail here, because another redirect to the console would loop.
             let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
             session(node, request)
                 .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
@@ -153,7 +159,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
     }
 }
 
-/// A navigation gets a page, and a script the problem document.
+/// Renders a refusal as a page for a navigation or form, and as a problem document for a script.
 pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Response {
     if !shows_response(request) {
         return problem.into_response();
@@ -190,6 +196,7 @@ pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response
     .render() else {
         return problem.clone().into_response();
     };
+
     let mut response = (
         problem.status,
         [(header::CONTENT_SECURITY_POLICY, POLICY)],
@@ -212,7 +219,7 @@ fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Pro
         node,
         configured,
         (peer, request.headers(), request.uri()),
-        |it| it.console_port,
+        |listener| listener.console_port,
     )?;
     Ok(format!(
         "{console}{CONSOLE_PATH}?next={}",
@@ -220,7 +227,8 @@ fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Pro
     ))
 }
 
-/// Where the console sends a signed-in user: to the path in the request's `next`, on the web port.
+/// Returns where the console sends a signed-in user: to the path in the request's `next`, on the
+/// web port.
 pub fn return_url(
     node: &Node,
     peer: Option<Peer>,
@@ -229,8 +237,8 @@ pub fn return_url(
 ) -> Result<String, Problem> {
     let next = next_path(uri)?;
     let configured = node.configuration.now().web.url.clone();
-    let pages = base_url(node, configured, (peer, headers, uri), |it| {
-        it.listen.address.port()
+    let pages = base_url(node, configured, (peer, headers, uri), |listener| {
+        listener.listen.address.port()
     })?;
 
     // A cookie is bound to its scheme and host, so the user signs in again at the console that has
@@ -250,7 +258,8 @@ pub fn return_url(
     ))
 }
 
-/// The configured URL of the console or the pages, or else the request's host with their port.
+/// Returns the configured URL of the console or the pages, or else the request's host with their
+/// port.
 fn base_url(
     node: &Node,
     configured: Option<String>,
@@ -271,7 +280,7 @@ fn base_url(
     let listener = listeners
         .bound
         .iter()
-        .min_by_key(|it| it.listen.tls != peer.is_some_and(Peer::is_tls));
+        .min_by_key(|listener| listener.listen.tls != peer.is_some_and(Peer::is_tls));
     let listener = listener.ok_or_else(|| {
         conflict("this machine does not serve the app's pages; an admin sets `web_port`")
     })?;
