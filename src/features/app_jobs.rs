@@ -5,11 +5,13 @@ use futures_util::future::BoxFuture;
 
 use ringfort_runtime::lease::LeaseWatch;
 
-pub struct Job<'j> {
+/// One call of a function that the app exports, on behalf of a task or sink.
+pub struct AppJob<'j> {
     /// The name of the task or sink.
     pub name: &'j str,
+    /// The name of the exported function.
     pub export: &'j str,
-    /// JSON: the run of a task, or the events of a sink.
+    /// The function's argument as JSON: the run of a task, or the events of a sink.
     pub input: String,
     /// A task's lease, or `None` for a sink. The job's nested requests are served only while the
     /// lease is valid.
@@ -28,5 +30,5 @@ pub enum JobError {
 pub trait AppJobs: Send + Sync {
     /// Calls the app's exported function, and returns its result: a task's status message, or a
     /// sink consumer's response. Dropping the future cancels the call.
-    fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>>;
+    fn run_job<'j>(&'j self, job: AppJob<'j>) -> BoxFuture<'j, Result<String, JobError>>;
 }

@@ -44,7 +44,8 @@ pub struct Cache {
     /// Signals that the lease of a computation was released. Several computations may share one
     /// signal.
     released: [Notify; 32],
-    lines: Mutex<BTreeMap<ComputationId, Arc<leases::Line>>>,
+    /// The callers on this node that wait for each computation.
+    wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
     hits: AtomicU64,
     tickets: AtomicU64,
     outdated: AtomicU64,
@@ -55,14 +56,16 @@ pub struct CacheQuery {
     bucket: String,
     id: Key,
     key: IndexKey,
-    /// Sorted, so that their order in a request does not matter.
+    /// The bucket and key of each source. They are sorted, so that their order in a request does
+    /// not matter.
     sources: Vec<(String, Vec<u8>)>,
+    /// Whether the caller may write the result, and can therefore get a ticket.
     may_compute: bool,
 }
 
 impl CacheQuery {
     /// The id of the computation of this result from `basis`.
-    fn job(&self, basis: ComputationBasis) -> ComputationId {
+    fn computation_id(&self, basis: ComputationBasis) -> ComputationId {
         basis
             .state
             .job(&self.key, basis.last_drop.unwrap_or_default())
@@ -92,7 +95,7 @@ pub enum Lookup {
     Computing(ComputationId),
 }
 
-fn bad_source(reason: String) -> NodeError {
+fn invalid_source_error(reason: String) -> NodeError {
     NodeError::OutOfRange {
         field: "of",
         reason,
@@ -107,7 +110,7 @@ impl Cache {
             keys,
             leases: Default::default(),
             released: Default::default(),
-            lines: Default::default(),
+            wait_queues: Default::default(),
             hits: Default::default(),
             tickets: Default::default(),
             outdated: Default::default(),
@@ -125,24 +128,27 @@ impl Cache {
         sources.sort();
         sources.dedup();
         if sources.len() > SOURCES_MAX {
-            return Err(bad_source(format!(
+            return Err(invalid_source_error(format!(
                 "a result has at most {SOURCES_MAX} sources"
             )));
         }
+
         if sources
             .iter()
-            .any(|(of, key)| *of == bucket && key == id.as_bytes())
+            .any(|(source_bucket, key)| *source_bucket == bucket && key == id.as_bytes())
         {
-            return Err(bad_source(
+            return Err(invalid_source_error(
                 "a result cannot be its own source; keep results in another bucket".to_owned(),
             ));
         }
+
         if !sources
             .iter()
             .all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key)))
         {
             return Err(caller.out_of_reach("a source of this result is outside"));
         }
+
         let kind = self
             .control
             .view_with_bucket(&bucket)
@@ -151,17 +157,19 @@ impl Cache {
             .definition
             .kind;
         if matches!(kind, Kind::Map | Kind::Register | Kind::Queue) {
-            let why = format!(
+            let reason = format!(
                 "bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww",
                 kind.name()
             );
-            return Err(NodeError::Unsuitable(why));
+            return Err(NodeError::Unsuitable(reason));
         }
+
         let index_key = self.index_key(&bucket, &id).await?;
         let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
         if may_compute {
-            Box::pin(self.start_drops(caller)).await;
+            Box::pin(self.create_marker_bucket(caller)).await;
         }
+
         Ok(CacheQuery {
             may_compute,
             bucket,
@@ -184,7 +192,7 @@ impl Cache {
             sources,
             state,
             last_drop,
-        }) = Ticket::decode(ticket, self.secret()?.reveal(), &key)
+        }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &key)
         else {
             let reason = "invalid ticket for this key; GET the key for a new one".to_owned();
             return Err(NodeError::OutOfRange {
@@ -198,7 +206,8 @@ impl Cache {
         ))
     }
 
-    fn secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
+    /// Returns the cluster's secret with which tickets are signed.
+    fn ticket_secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
         Ok(self
             .control
             .state()
@@ -234,6 +243,7 @@ impl Cache {
             }
             Ok::<_, NodeError>(parts)
         });
+
         let sources = try_join_all(reads).await?.concat();
         Ok(State::of(
             sources
@@ -243,7 +253,8 @@ impl Cache {
         ))
     }
 
-    /// The hit, or else the basis for a computation.
+    /// Reads the result and its sources. Breaks with a hit if the result is valid, and otherwise
+    /// continues with the basis for a computation.
     async fn read(
         &self,
         query: &CacheQuery,
@@ -253,18 +264,20 @@ impl Cache {
             self.keys.read_key(&query.key, None),
         ))
         .await?;
+
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
-            let (marked, body) = sibling.live(now_ms)?;
-            let found = CachedResult {
-                content_type: state.unmark(marked)?.to_owned(),
+            let (marked_type, body) = sibling.live(now_ms)?;
+            let result = CachedResult {
+                content_type: state.unmark(marked_type)?.to_owned(),
                 coding: sibling.coding().to_owned(),
                 body: body.clone(),
             };
-            Some(Lookup::Hit(found, stored.etag(now_ms)))
+            Some(Lookup::Hit(result, stored.etag(now_ms)))
         });
         self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
+
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
             None => ControlFlow::Continue(ComputationBasis {
@@ -276,49 +289,51 @@ impl Cache {
 
     /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller
     /// holds it. Never waits for a computation.
-    pub async fn look_up(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
-        let job = match self.read(query).await? {
+    pub async fn lookup(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
+        let computation = match self.read(query).await? {
             ControlFlow::Break(hit) => return Ok(hit),
-            ControlFlow::Continue(basis) => query.job(basis),
+            ControlFlow::Continue(basis) => query.computation_id(basis),
         };
-        if !self
-            .ask(
-                query,
-                job,
-                if query.may_compute {
-                    Ask::Take
-                } else {
-                    Ask::Look
-                },
-            )
-            .await?
-        {
-            return Ok(Lookup::Computing(job));
+
+        let request = if query.may_compute {
+            Ask::Take
+        } else {
+            Ask::Look
+        };
+        if !self.request_lease(query, computation, request).await? {
+            return Ok(Lookup::Computing(computation));
         }
+
         // The lease is also free when its holder has stored the result since the first read.
-        let again = self.read(query).await;
-        let is_unchanged =
-            matches!(&again, Ok(ControlFlow::Continue(basis)) if query.job(*basis) == job);
+        let reread = self.read(query).await;
+        let is_unchanged = match &reread {
+            Ok(ControlFlow::Continue(basis)) => query.computation_id(*basis) == computation,
+            Ok(ControlFlow::Break(_)) | Err(_) => false,
+        };
         if query.may_compute && !is_unchanged {
-            self.release(query, job).await;
+            self.release(query, computation).await;
         }
-        Ok(match again? {
+
+        Ok(match reread? {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
                 // Try only once more, or constantly changing sources would keep this caller
                 // looping.
-                let job = query.job(basis);
-                if !is_unchanged && !self.ask(query, job, Ask::Take).await? {
-                    return Ok(Lookup::Computing(job));
+                let computation = query.computation_id(basis);
+                if !is_unchanged && !self.request_lease(query, computation, Ask::Take).await? {
+                    return Ok(Lookup::Computing(computation));
                 }
+
                 self.tickets.fetch_add(1, Ordering::Relaxed);
                 let ticket = Ticket {
                     sources: query.sources.clone(),
                     state: basis.state,
                     last_drop: basis.last_drop,
                 };
-                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &query.key)))
+                Lookup::Miss(Some(
+                    ticket.encode(self.ticket_secret()?.reveal(), &query.key),
+                ))
             }
         })
     }
@@ -327,23 +342,25 @@ impl Cache {
     pub async fn store(
         &self,
         (query, basis): (CacheQuery, ComputationBasis),
-        found: CachedResult,
+        result: CachedResult,
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
-        let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
-            .map_err(|bad| NodeError::OutOfRange {
+        let content_type = coding::join(&basis.state.mark(&result.content_type), &result.coding)
+            .map_err(|error| NodeError::OutOfRange {
                 field: "Content-Encoding",
-                reason: bad.to_string(),
+                reason: error.to_string(),
             })?;
+
         let store = async {
             if self.source_state(&query).await? != basis.state
                 || self.was_dropped(&query, basis).await?
             {
                 return Ok(None);
             }
+
             let action = Action::Put {
                 content_type,
-                body: found.body,
+                body: result.body,
                 ttl_ms: None,
             };
             let options = WriteOptions {
@@ -354,38 +371,41 @@ impl Cache {
                 .keys
                 .put(&query.bucket, query.id.clone(), action, options)
                 .await;
+
             if self.undo_if_dropped(&query, basis).await? {
                 Ok(None)
             } else {
                 stored.map(Some)
             }
         };
+
         let stored = Box::pin(store).await;
         self.outdated
             .fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
-        self.release(&query, query.job(basis)).await;
+        self.release(&query, query.computation_id(basis)).await;
         stored
     }
 
     /// Releases a ticket without storing a result, so that the next caller can compute it.
     pub async fn release_ticket(&self, (query, basis): (CacheQuery, ComputationBasis)) {
-        self.release(&query, query.job(basis)).await;
+        self.release(&query, query.computation_id(basis)).await;
     }
 }
 
 impl Subsystem for Cache {
     fn gauges(&self) -> Vec<Gauge> {
         let waiting = self
-            .lines
+            .wait_queues
             .lock()
             .values()
-            .map(|line| Arc::strong_count(line) as u64 - 1)
+            .map(|queue| Arc::strong_count(queue) as u64 - 1)
             .sum();
         let total = |name, help, count: &AtomicU64| Gauge {
             name,
             help,
             value: count.load(Ordering::Relaxed),
         };
+
         vec![
             Gauge {
                 name: "ringfort_cache_waiting",

@@ -1,6 +1,6 @@
-//! The document service answers from this node's copy of the control state and the cluster's time,
-//! so each node switches to a staged version by itself. [`ringfort_proto::documents`] has the
-//! rules.
+//! The document service responds from this node's copy of the control state and the cluster's time,
+//! so each node switches to a staged version by itself. A seal is a command that makes the history
+//! up to a given time final. [`ringfort_proto::documents`] has the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,45 +35,50 @@ pub mod content;
 pub mod routing;
 pub mod view;
 
-/// Each seal is a command of the control group, and any reader may cause one.
-const SEAL_EVERY: Duration = Duration::from_secs(1);
+/// The least time between two seals that a node requests. Each seal is a command of the control
+/// group, and any reader may cause one.
+const SEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node with a staged version checks the clock, which may jump.
 const CLOCK_POLL_MS: u64 = 250;
 
 pub struct DocumentService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    /// For the bodies of old versions.
+    /// Stores the bodies of old versions, which are moved out of the control state.
     keys: Keys,
     stopping: Stopping,
     data_dir: PathBuf,
+    /// The latest version switch that this node has served. It is saved, so that a restart with a
+    /// wrong clock does not bring an older version back.
     served: Mutex<Served>,
-    /// When this node last requested a seal, and whether it succeeded. Locked during the request.
+    /// When this node last requested a seal, and whether it succeeded. The lock is held during the
+    /// request.
     last_seal: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
-    /// The routing table that was used last, by the hash of its text.
+    /// Caches the routing table that was parsed last, with the hash of its text.
     table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
 /// The version in force at one moment.
 #[derive(Debug, Clone)]
 pub struct InForce {
-    /// None before the first version, and after a removal.
+    /// This is `None` before the first version, and after a removal.
     pub version: Option<Version>,
     /// The number and the time of the version that follows.
     pub next: Option<(u64, u64)>,
-    /// The moment is sealed, so the answer never changes.
+    /// Whether the moment is sealed, so that the response for it never changes.
     pub is_final: bool,
 }
 
 /// When a new version takes effect, and the version that it is based on.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Terms {
+pub struct VersionOptions {
     pub from_ms: Option<u64>,
-    /// `If-Match`; 0 for `If-None-Match: *`.
+    /// The version in the header `If-Match`, or 0 for `If-None-Match: *`.
     pub based_on: Option<u64>,
 }
 
-/// The routing table has scopes of its own, under whichever path it is reached.
+/// Checks that the caller may read a document. The routing table has scopes of its own, whichever
+/// path the request uses.
 fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
     caller.check(if name == routes::NAME {
         Need::ReadRoutes
@@ -82,6 +87,7 @@ fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
     })
 }
 
+/// Returns the permission that a change of this document requires.
 pub fn need_to_change(name: &str) -> Need {
     if name == routes::NAME {
         Need::Routes
@@ -93,6 +99,7 @@ pub fn need_to_change(name: &str) -> Need {
 impl DocumentService {
     pub fn open(runtime: &Runtime, keys: Keys) -> Self {
         let served = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
+
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -105,16 +112,17 @@ impl DocumentService {
         }
     }
 
-    fn all(&self) -> Shared<Documents> {
+    fn documents(&self) -> Shared<Documents> {
         self.control.state().sections.documents.clone()
     }
 
-    /// A document that is missing here may have been made at another node a moment ago.
-    async fn all_with(&self, name: &str) -> Shared<Documents> {
-        if !self.all().all.contains_key(name) {
+    /// Returns all documents. Catches up first if the named one is missing, because another node
+    /// may have just created it.
+    async fn documents_for(&self, name: &str) -> Shared<Documents> {
+        if !self.documents().all.contains_key(name) {
             self.control.catch_up_if_possible().await;
         }
-        self.all()
+        self.documents()
     }
 
     /// The time that selects the version in force. It never goes back past a version that this node
@@ -125,6 +133,7 @@ impl DocumentService {
             .unsealed()
             .filter(|from_ms| *from_ms <= now_ms)
             .max();
+
         let mut served = self.served.lock();
         *served = (*served).max(Served {
             resets: documents.resets,
@@ -150,25 +159,32 @@ impl DocumentService {
         at_ms: Option<u64>,
     ) -> Result<InForce, NodeError> {
         check_read(caller, name)?;
-        let mut documents = self.all_with(name).await;
-        if let Some(at_ms) = at_ms.filter(|at_ms| {
-            documents.is_used() && *at_ms > documents.sealed_ms && *at_ms <= self.cluster.time_ms()
-        }) {
+
+        let mut documents = self.documents_for(name).await;
+        // Seal a moment in the past first, so that the response is final.
+        if let Some(at_ms) = at_ms
+            && documents.is_used()
+            && at_ms > documents.sealed_ms
+            && at_ms <= self.cluster.time_ms()
+        {
             Box::pin(self.seal(at_ms)).await;
-            documents = self.all();
+            documents = self.documents();
         }
+
         let moment_ms = match at_ms {
             Some(at_ms) => at_ms,
             None => self.settled_now_ms(&documents).await,
         };
         let document = documents.all.get(name);
         let version = document.and_then(|it| it.in_force(moment_ms));
+
         let is_staged =
             |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
         if name != routes::NAME && !caller.may(Need::ReadData) && version.is_some_and(is_staged) {
-            let why = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
-            return Err(NodeError::Forbidden(why.to_owned()));
+            let reason = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
+            return Err(NodeError::Forbidden(reason.to_owned()));
         }
+
         Ok(InForce {
             version: version.filter(|version| version.content.is_some()).cloned(),
             next: document
@@ -180,52 +196,62 @@ impl DocumentService {
 
     /// Seals the past at least up to `at_ms`, if the control group has a majority.
     async fn seal(&self, at_ms: u64) {
-        let mut last = self.last_seal.lock().await;
-        if self.all().sealed_ms >= at_ms || !self.cluster.knows_time() {
+        let mut last_seal = self.last_seal.lock().await;
+        if self.documents().sealed_ms >= at_ms || !self.cluster.knows_time() {
             return;
         }
-        if let Some((asked, was_sealed)) = *last {
-            let rest = SEAL_EVERY.saturating_sub(asked.elapsed());
+
+        if let Some((requested_at, was_sealed)) = *last_seal {
+            let delay = SEAL_INTERVAL.saturating_sub(requested_at.elapsed());
             // Callers that queued behind a failed attempt do not each make their own.
-            if !was_sealed && !rest.is_zero() {
+            if !was_sealed && !delay.is_zero() {
                 return;
             }
-            sleep(rest).await;
+            sleep(delay).await;
         }
+
         let command = Command::Document(DocumentCommand::Seal {
             at_ms: self.cluster.time_ms(),
         });
         let is_sealed = self.control.group.propose(command).await.is_ok();
-        *last = Some((time::mono(), is_sealed));
+        *last_seal = Some((time::mono(), is_sealed));
     }
 
     /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the
     /// caller loses access or the node redirects devices.
-    pub async fn changed(&self, caller: &Caller, name: &str, seen: Option<u64>, within: Duration) {
-        let mut moved = self.control.watch_index();
+    pub async fn changed(
+        &self,
+        caller: &Caller,
+        name: &str,
+        known_version: Option<u64>,
+        wait_max: Duration,
+    ) {
+        let mut control_changes = self.control.watch_index();
         let change = async {
             while self.control.recheck_access(caller).is_ok() && !self.cluster.sends_away() {
-                let documents = self.all();
+                let documents = self.documents();
                 let now_ms = self.settled_now_ms(&documents).await;
                 let document = documents.all.get(name);
-                let holds = document
+                let in_force = document
                     .and_then(|it| it.in_force(now_ms))
                     .filter(|version| version.content.is_some());
-                if holds.map(|version| version.number) != seen {
+                if in_force.map(|version| version.number) != known_version {
                     return;
                 }
+
                 let due_in_ms = document
                     .and_then(|it| it.next(now_ms))
                     .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
-                let _time_to_look = timeout(
-                    due_in_ms.map_or(within, Duration::from_millis),
-                    moved.changed(),
+                let _changed_or_timed_out = timeout(
+                    due_in_ms.map_or(wait_max, Duration::from_millis),
+                    control_changes.changed(),
                 )
                 .await;
             }
         };
+
         tokio::select! {
-            _ = timeout(within, change) => {}
+            _ = timeout(wait_max, change) => {}
             () = self.stopping.begun() => {}
         }
     }
@@ -238,7 +264,7 @@ impl DocumentService {
     ) -> Result<Version, NodeError> {
         check_read(caller, name)?;
         Ok(self
-            .all_with(name)
+            .documents_for(name)
             .await
             .named(name)?
             .version(number)
@@ -246,7 +272,7 @@ impl DocumentService {
             .clone())
     }
 
-    /// The body of an old version needs a read quorum.
+    /// Returns the body of a version. For an old version this needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
         let body = self.find_body(content).await?;
         body.ok_or_else(|| NodeError::Corrupt {
@@ -254,7 +280,7 @@ impl DocumentService {
         })
     }
 
-    /// `None` if the body was given up after damage.
+    /// Like [`Self::body`], but returns `None` if the body was given up after damage.
     async fn find_body(&self, content: &Content) -> Result<Option<Blob>, NodeError> {
         if let Some(body) = &content.body {
             return Ok(Some(body.clone()));
@@ -273,21 +299,23 @@ impl DocumentService {
         caller: &Caller,
         name: &str,
         content: Option<Content>,
-        terms: Terms,
+        options: VersionOptions,
     ) -> Result<(u64, bool), NodeError> {
         caller.check(need_to_change(name))?;
-        let Terms { from_ms, based_on } = terms;
+
+        let VersionOptions { from_ms, based_on } = options;
         let draft = Draft {
             content,
             from_ms,
             based_on,
             author: caller.name.to_string(),
-            at_ms: self.order_time_ms().await,
+            at_ms: self.command_time_ms().await,
         };
         let command = DocumentCommand::Put {
             name: name.to_owned(),
             draft: Box::new(draft.clone()),
         };
+
         if let Applied::VersionAdded(number) = self
             .control
             .submit(caller, Command::Document(command))
@@ -295,11 +323,13 @@ impl DocumentService {
         {
             return Ok((number, true));
         }
-        let documents = self.all();
-        let same = documents
+
+        // No version was added, because the document already has an equal one.
+        let documents = self.documents();
+        let same_version = documents
             .named(name)?
             .same_as(&draft, draft.at_ms.max(documents.sealed_ms));
-        Ok((same.ok_or(NodeError::Busy)?.number, false))
+        Ok((same_version.ok_or(NodeError::Busy)?.number, false))
     }
 
     /// Cancels a staged version. Fails if it has already taken effect.
@@ -308,7 +338,7 @@ impl DocumentService {
         let command = DocumentCommand::Cancel {
             name: name.to_owned(),
             number,
-            at_ms: self.order_time_ms().await,
+            at_ms: self.command_time_ms().await,
         };
         self.control
             .submit(caller, Command::Document(command))
@@ -316,10 +346,10 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Takes the seal back to the present, after wrong clocks have sealed the future.
+    /// Moves the seal back to the present, after wrong clocks have sealed the future.
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
         let command = DocumentCommand::ResetSeal {
-            at_ms: self.order_time_ms().await,
+            at_ms: self.command_time_ms().await,
         };
         self.control
             .submit(caller, Command::Document(command))
@@ -327,8 +357,9 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// A command seals the past up to its time, so that time must not come from one wrong clock.
-    async fn order_time_ms(&self) -> u64 {
+    /// Returns the time for a command, once the cluster's time is known. A command seals the past
+    /// up to its time, so that time must not come from one wrong clock.
+    async fn command_time_ms(&self) -> u64 {
         while !self.cluster.knows_time() {
             sleep(Duration::from_millis(20)).await;
         }

@@ -26,11 +26,12 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::skip_damaged;
 
-const SEARCH_EVERY: Duration = Duration::from_millis(500);
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 const PAGE_ROWS: u32 = 500;
 /// The most rows of one bucket that are handled concurrently.
 const CONCURRENT_ROWS_MAX: usize = 64;
 
+/// Searches this node's index for due rows, and creates the [`Finder`] of each bucket.
 #[derive(Clone)]
 pub struct DueRows {
     control: Arc<Control>,
@@ -130,7 +131,9 @@ impl DueRows {
                 // Skip the partitions that this node cannot search. Their other owners find those
                 // rows.
                 IndexResponse::Without(lost) => {
-                    lost.iter().for_each(|it| search.partitions.remove(it))
+                    for partition in lost.iter() {
+                        search.partitions.remove(partition);
+                    }
                 }
                 IndexResponse::Building(_) | IndexResponse::Progress(..) => return None,
             }
@@ -139,7 +142,7 @@ impl DueRows {
 
     /// Reads one page of rows with their due times, and returns the search for the next page.
     /// Blocks the thread.
-    fn read_page(&self, mut search: Search) -> Result<Page, NodeError> {
+    fn read_page(&self, mut search: Search) -> Result<DuePage, NodeError> {
         let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
 
         // The index follows the rows with a delay, so each row is read again.
@@ -163,15 +166,16 @@ impl DueRows {
         if let Some(reached) = &found.reached {
             search.span.pass(&reached.0);
         }
-        Ok(Page {
+        Ok(DuePage {
             rows,
             rest: found.reached.map(|_| search),
         })
     }
 }
 
-struct Page {
+struct DuePage {
     rows: Vec<(IndexKey, u64)>,
+    /// The search for the next page, or `None` after the last page.
     rest: Option<Search>,
 }
 
@@ -192,7 +196,7 @@ impl Finder {
         let cluster = &self.rows.cluster;
         let mut cursor = Cursor::default();
         loop {
-            tick::next(SEARCH_EVERY).await;
+            tick::next(SEARCH_INTERVAL).await;
             if cluster.time().is_none()
                 || !cluster.is_serving()
                 || self.search_once(&mut cursor, &handle).await.is_none()
@@ -214,7 +218,7 @@ impl Finder {
         while let Some(search) = next {
             let rows = self.rows.clone();
             let page = worker::block("finding due rows", move || rows.read_page(search));
-            let Page { mut rows, rest } = page
+            let DuePage { mut rows, rest } = page
                 .await
                 .inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now"))
                 .ok()?;
@@ -223,6 +227,7 @@ impl Finder {
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
+                // `first_owner` returns `None` if that is this node, or if no owner is responsive.
                 let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
                 if due::should_handle(due_ms, *times.end(), is_first_owner)
                     && self.in_flight.lock().insert(key.clone())

@@ -129,11 +129,11 @@ impl FileRef {
 pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value
         .and_then(|value| value.live(0))
-        .map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
+        .map_or_else(|| Ok(Row::default()), |(_, body)| decode_row(body))
 }
 
-/// Names a write by its idempotency key and its effect. The row that it writes differs between
-/// tries, so the effect cannot be compared afterwards.
+/// Derives the id of a write from its idempotency key and its effect. The row that it writes
+/// differs between attempts, so the effect cannot be compared afterwards.
 fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency,
@@ -142,7 +142,7 @@ fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
     ])))
 }
 
-fn decode(body: &Blob) -> Result<Row, NodeError> {
+fn decode_row(body: &Blob) -> Result<Row, NodeError> {
     Row::decode(&body.0).map_err(|error| NodeError::Corrupt {
         detail: format!("no row of a file: {error}"),
     })
@@ -270,14 +270,13 @@ impl Files {
             .keys
             .list_bucket(bucket.rows, range, limit, Depth::Whole)
             .await?;
+
         let mut files = Vec::new();
         for (listed, row) in page.keys.into_iter().zip(rows) {
             let file = bucket.file(Key::new(listed.key)?);
-            files.extend(
-                decode(&row.unwrap_or_default())?
-                    .current
-                    .map(|version| (file, version)),
-            );
+            if let Some(version) = decode_row(&row.unwrap_or_default())?.current {
+                files.push((file, version));
+            }
         }
         Ok(FilePage {
             files,
@@ -310,7 +309,9 @@ impl Files {
         let mut files = Vec::new();
         for (key, row) in rows {
             let file = bucket.file(Key::new(key)?);
-            files.extend(row?.current.map(|version| (file, version)));
+            if let Some(version) = row?.current {
+                files.push((file, version));
+            }
         }
         Ok(FilePage { files, next })
     }
@@ -357,7 +358,8 @@ impl Files {
             let new = old
                 .with_edit(edit, self.cluster.time_ms())
                 .map_err(refusal_to_error)?;
-            // A named edit is written even then, so that its retry is recognised.
+
+            // A named edit is written even if it changes nothing, so that its retry is recognised.
             if new == old && name.is_none() {
                 // An edit that timed out must not take effect after this one, which may be meant to
                 // undo it.
@@ -368,34 +370,31 @@ impl Files {
                 continue;
             }
 
-            let condition = value.map_or(Condition::Absent, |it| {
-                Condition::Matches(vec![operation::etag(it.dot)])
-            });
+            let condition = match value {
+                Some(value) => Condition::Matches(vec![operation::etag(value.dot)]),
+                None => Condition::Absent,
+            };
             let action = new
                 .encode()
                 .map_or(Action::Delete, |bytes| put_action(bytes.into()));
-            match Box::pin(self.keys.strong().write(
-                &key,
-                Operation::Write {
-                    action,
-                    condition,
-                    name,
-                },
-            ))
-            .await
-            {
+            let write = Operation::Write {
+                action,
+                condition,
+                name,
+            };
+
+            match Box::pin(self.keys.strong().write(&key, write)).await {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
                 }
-                // A retry is confirmed without being applied, so only a read tells which uploads
-                // the row has left.
+                // A retry is confirmed without being applied, so only a read shows which uploads
+                // remain in the row.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if name.is_some() => {
-                    return Ok((
-                        old,
-                        self.read_row(file)
-                            .await
-                            .map_err(|_unread| NodeError::Unknown)?,
-                    ));
+                    let stored = self
+                        .read_row(file)
+                        .await
+                        .map_err(|_unread| NodeError::Unknown)?;
+                    return Ok((old, stored));
                 }
                 written => return written.map(|_| (old, new)),
             }

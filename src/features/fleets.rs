@@ -36,8 +36,9 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Verified tokens in the cache, about 17 MiB. Any other token costs one signature check.
-const REMEMBERED: usize = 16_384;
+/// The most verified tokens in the cache, which then takes about 17 MiB. Any other token costs one
+/// signature check.
+const CACHED_TOKENS_MAX: usize = 16_384;
 /// Prefixes a fleet's name where it is used as a caller's name. No token's name has a colon.
 pub const NAME_PREFIX: &str = "fleet:";
 
@@ -48,23 +49,28 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// By the hash of the token. A busy device stays cached, so its share and rate limit persist.
-    checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
-    signatures: AtomicU64,
+    /// Caches verified tokens by their hash. A busy device stays cached, so its share and rate
+    /// limit persist.
+    verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
+    signature_checks: AtomicU64,
 }
 
-struct Checked {
+/// A device's token whose signature is valid. Its times and the block list are still checked on
+/// every request.
+struct VerifiedToken {
     device: Arc<Device>,
     caller: Caller,
     share: Arc<Share>,
-    /// The last seconds in which a request was admitted, and refused.
+    /// The latest second in which a request was admitted.
     admitted_s: AtomicU64,
+    /// The latest second in which a request was refused.
     refused_s: AtomicU64,
 }
 
+/// Why a device's request is not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ShutOut {
-    /// A message for the device's developer.
+pub enum AdmissionError {
+    /// The token is invalid. The message is meant for the device's developer.
     Invalid(String),
     Blocked,
     TooFast {
@@ -73,20 +79,20 @@ pub enum ShutOut {
     },
 }
 
-/// The other secrets of a cluster have no dots.
+/// Whether a bearer token is a device's JWT. The other secrets of a cluster contain no dots.
 pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
 /// Charges an admitted request as `operations` requests. Fails if other requests have since used up
 /// the device's rate.
-pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
+pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), AdmissionError> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());
     };
     share
         .admit_operations(operations)
-        .map_err(|wait_s| ShutOut::TooFast {
+        .map_err(|wait_s| AdmissionError::TooFast {
             rate: device.definition.rate,
             wait_s,
         })
@@ -107,65 +113,66 @@ impl Fleets {
             presence,
             files,
             permits: runtime.permits.clone(),
-            checked: OnceLock::new(),
-            signatures: AtomicU64::new(0),
+            verified_tokens: OnceLock::new(),
+            signature_checks: AtomicU64::new(0),
         }
     }
 
-    /// The caller behind a device's token. Each call counts as a request of that device.
-    pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, ShutOut> {
+    /// Authenticates a device by its token. Each call counts as a request of that device.
+    pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, AdmissionError> {
         let state = self.control.state();
         let hash = checksum::sha256(&[bearer.as_bytes()]);
-        let is_current = |known: &Arc<Checked>| {
+
+        let is_current = |cached: &Arc<VerifiedToken>| {
             state
                 .sections
                 .fleets
-                .get(&known.device.fleet)
-                .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &known.device.definition))
+                .get(&cached.device.fleet)
+                .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &cached.device.definition))
         };
-        let checked = match self.remembered(&hash).filter(is_current) {
-            Some(known) => known,
+        let token = match self.cached_token(&hash).filter(is_current) {
+            Some(cached) => cached,
             None => {
-                self.signatures.fetch_add(1, Ordering::Relaxed);
-                let device = jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?;
+                self.signature_checks.fetch_add(1, Ordering::Relaxed);
+                let device = jwt::verify(bearer, &state).map_err(AdmissionError::Invalid)?;
                 let share = self
                     .permits
                     .shares
                     .of(Owner::device(&device.fleet, &device.id));
-                let checked = Arc::new(Checked::of(device, share));
-                self.checked
-                    .get_or_init(|| Cache::new(REMEMBERED))
-                    .insert(hash, Arc::clone(&checked));
-                checked
+                let token = Arc::new(VerifiedToken::new(device, share));
+                self.verified_tokens
+                    .get_or_init(|| Cache::new(CACHED_TOKENS_MAX))
+                    .insert(hash, Arc::clone(&token));
+                token
             }
         };
 
         let now_ms = WallTime::now().as_millis();
-        let admitted = checked.admit(&state, now_ms);
-        self.record_contact(&checked, admitted.as_ref().err(), now_ms);
+        let admitted = token.admit(&state, now_ms);
+        self.record_contact(&token, admitted.as_ref().err(), now_ms);
         admitted.map(|()| Caller {
             from,
-            ..checked.caller.clone()
+            ..token.caller.clone()
         })
     }
 
     /// Updates the table of contacts for a device's first request and first refusal in each second.
-    fn record_contact(&self, checked: &Checked, shut_out: Option<&ShutOut>, now_ms: u64) {
-        let recorded_s = if shut_out.is_some() {
-            &checked.refused_s
+    fn record_contact(&self, token: &VerifiedToken, error: Option<&AdmissionError>, now_ms: u64) {
+        let recorded_s = if error.is_some() {
+            &token.refused_s
         } else {
-            &checked.admitted_s
+            &token.admitted_s
         };
         if recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
             return;
         }
 
-        let refusal = shut_out.map(|why| match why {
-            ShutOut::Invalid(_) => Refusal::Token,
-            ShutOut::Blocked => Refusal::Blocked,
-            ShutOut::TooFast { .. } => Refusal::RateLimit,
+        let refusal = error.map(|error| match error {
+            AdmissionError::Invalid(_) => Refusal::Token,
+            AdmissionError::Blocked => Refusal::Blocked,
+            AdmissionError::TooFast { .. } => Refusal::RateLimit,
         });
-        self.last_seen.record(&checked.device, refusal);
+        self.last_seen.record(&token.device, refusal);
     }
 
     /// Counts an open stream as a contact, so that a device that only listens stays active.
@@ -173,27 +180,28 @@ impl Fleets {
         self.last_seen.record(device, None);
     }
 
-    /// The share of a device whose token was checked lately.
+    /// Returns the share (the rate and volume account) of a device whose token is cached.
     pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
         Some(Arc::clone(
             &self
-                .remembered(&checksum::sha256(&[bearer.as_bytes()]))?
+                .cached_token(&checksum::sha256(&[bearer.as_bytes()]))?
                 .share,
         ))
     }
 
-    fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
-        self.checked.get()?.get(hash)
+    fn cached_token(&self, hash: &[u8; 32]) -> Option<Arc<VerifiedToken>> {
+        self.verified_tokens.get()?.get(hash)
     }
 
-    /// The name of a cached token with a valid signature, and why it is refused, if it is.
+    /// Returns the caller name of the cached token with this hash, and the reason if it is now
+    /// refused.
     pub fn recognise(&self, hash: &[u8; 32]) -> Option<(Arc<str>, Option<Lapse>)> {
-        let checked = self.remembered(hash)?;
+        let token = self.cached_token(hash)?;
         Some((
-            Arc::clone(&checked.caller.name),
+            Arc::clone(&token.caller.name),
             self.control
                 .state()
-                .check_device(&checked.device, WallTime::now().as_millis())
+                .check_device(&token.device, WallTime::now().as_millis())
                 .err(),
         ))
     }
@@ -201,13 +209,13 @@ impl Fleets {
 
 impl Subsystem for Fleets {
     fn gauges(&self) -> Vec<Gauge> {
-        let signatures = self.signatures.load(Ordering::Relaxed);
+        let signature_checks = self.signature_checks.load(Ordering::Relaxed);
         let blocked = self.control.state().blocked_devices() as u64;
         vec![
             Gauge {
                 name: "ringfort_fleet_checks_total",
                 help: "Tokens of devices that were checked, not remembered.",
-                value: signatures,
+                value: signature_checks,
             },
             Gauge {
                 name: "ringfort_fleet_blocked",
@@ -228,10 +236,16 @@ impl Subsystem for Fleets {
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("fleets", async {
-            let row = |it: FleetView| {
+            let row = |fleet: FleetView| {
                 json!({
-                    "name": it.name, "keys": it.fingerprints, "patterns": ([&it.read[..], &it.write].concat()),
-                    "read": it.read, "write": it.write, "limit": it.rate, "volume": it.volume, "blocked": it.blocked,
+                    "name": fleet.name,
+                    "keys": fleet.fingerprints,
+                    "patterns": ([&fleet.read[..], &fleet.write].concat()),
+                    "read": fleet.read,
+                    "write": fleet.write,
+                    "limit": fleet.rate,
+                    "volume": fleet.volume,
+                    "blocked": fleet.blocked,
                 })
             };
             let devices = self.last_seen.count(None, DIAGNOSIS_TIMEOUT).await;
@@ -252,11 +266,11 @@ impl Subsystem for Fleets {
     }
 }
 
-impl Checked {
-    fn of(device: Device, share: Arc<Share>) -> Self {
+impl VerifiedToken {
+    fn new(device: Device, share: Arc<Share>) -> Self {
         let device = Arc::new(device);
         let caller = Caller {
-            // Without the id: logs and tables would get a row for each device.
+            // The name omits the device's id, or logs and tables would get a row for each device.
             name: format!("{NAME_PREFIX}{}", device.fleet).into(),
             scopes: device.definition.scopes().into(),
             via: Via::Token,
@@ -273,25 +287,27 @@ impl Checked {
         }
     }
 
-    fn admit(&self, state: &State, now_ms: u64) -> Result<(), ShutOut> {
+    fn admit(&self, state: &State, now_ms: u64) -> Result<(), AdmissionError> {
         state
             .check_device(&self.device, now_ms)
             .map_err(|lapse| match lapse {
-                Lapse::Blocked => ShutOut::Blocked,
-                Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
+                Lapse::Blocked => AdmissionError::Blocked,
+                Lapse::Expired => AdmissionError::Invalid("this token has expired".to_owned()),
                 Lapse::TooEarly => {
-                    ShutOut::Invalid("this token's `nbf` lies in the future".to_owned())
+                    AdmissionError::Invalid("this token's `nbf` lies in the future".to_owned())
                 }
-                Lapse::OtherSite => ShutOut::Invalid(
+                Lapse::OtherSite => AdmissionError::Invalid(
                     "this token's `aud` does not name this site's setting `site_name`".to_owned(),
                 ),
-                Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
+                Lapse::Changed => {
+                    AdmissionError::Invalid("this token's fleet has changed".to_owned())
+                }
             })?;
 
         let rate = self.device.definition.rate;
         let volume = state.fleet_volume(&self.device.fleet);
         self.share
             .admit_request(rate, volume)
-            .map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
+            .map_err(|wait_s| AdmissionError::TooFast { rate, wait_s })
     }
 }

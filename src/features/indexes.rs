@@ -1,5 +1,5 @@
-//! Indexes on fields: their definitions, each machine's build progress, and this machine's
-//! responses as an owner. [`query`] finds keys, and `proto::kv::index` explains how.
+//! Defines indexes on fields, reports each node's build progress, and searches this node's index as
+//! an owner. [`query`] finds keys, and `proto::kv::index` explains how.
 
 pub mod query;
 mod trial;
@@ -37,11 +37,11 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
-/// Values that a new index is tried on.
+/// The number of keys on whose values a new index is tried.
 const TRIAL_VALUES: usize = 200;
 
 /// The partitions that a machine has built of each index, and why it cannot continue.
-type Progress = (Vec<Partitions>, Option<String>);
+type BuildProgress = (Vec<Partitions>, Option<String>);
 
 pub struct Indexes {
     control: Arc<Control>,
@@ -59,13 +59,14 @@ pub struct IndexView {
     pub name: String,
     #[serde(flatten)]
     pub definition: Definition,
-    /// `ready` when each machine that answers has built it, else `building`.
+    /// `ready` once each machine that responds has built the index, and `building` until then.
     #[schemars(transform = schema::one_of(&["ready", "building"]))]
     pub state: String,
-    /// The progress of the slowest machine that answers.
+    /// The progress of the slowest machine that responds.
     pub percent: usize,
     pub machines: Vec<MachineView>,
-    /// Only in the response to the request that defines the index.
+    /// Warnings about values that the index leaves out. Present only in the response to the request
+    /// that defines the index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -74,14 +75,14 @@ pub struct IndexView {
 #[schemars(rename = "IndexProgress")]
 pub struct MachineView {
     pub name: String,
-    /// Null: it does not answer.
+    /// How much of the index the machine has built, or null if it does not respond.
     pub percent: Option<usize>,
     pub error: Option<String>,
 }
 
-/// An index was created or replaced.
+/// The result of creating or replacing an index.
 #[derive(Debug, Clone)]
-pub struct Defined {
+pub struct DefinedIndex {
     pub is_new: bool,
     /// Warnings about the bucket's first values that the index leaves out.
     pub warnings: Vec<String>,
@@ -102,16 +103,16 @@ impl Indexes {
 
     /// Keeps the store's list of indexes up to date.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
-        let mut told = None;
+        let mut control_changes = self.control.watch_index();
+        let mut registered = None;
         loop {
-            moved.mark_unchanged();
+            control_changes.mark_unchanged();
             let state = self.control.state();
-            if told.as_ref() != Some(&state.sections.schemas) {
+            if registered.as_ref() != Some(&state.sections.schemas) {
                 self.store.keep_indexes(state.indexes().collect());
-                told = Some(state.sections.schemas.clone());
+                registered = Some(state.sections.schemas.clone());
             }
-            let _sender_lives = moved.changed().await;
+            let _never_closed = control_changes.changed().await;
         }
     }
 
@@ -122,16 +123,18 @@ impl Indexes {
         bucket: &str,
         name: &str,
         index: Definition,
-    ) -> Result<Defined, NodeError> {
+    ) -> Result<DefinedIndex, NodeError> {
         self.control.view_with_bucket(bucket).await?;
+
         let values = self.first_values(bucket).await;
         let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
         let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
-        warnings.extend(
-            values
-                .err()
-                .map(|error| format!("the index was not tried on the bucket's values: {error}")),
-        );
+        if let Err(error) = values {
+            warnings.push(format!(
+                "the index was not tried on the bucket's values: {error}"
+            ));
+        }
+
         let command = SchemaCommand::PutIndex {
             bucket: bucket.to_owned(),
             name: name.to_owned(),
@@ -142,7 +145,7 @@ impl Indexes {
             .submit(caller, Command::Schema(command))
             .await?
             == Applied::Made;
-        Ok(Defined { is_new, warnings })
+        Ok(DefinedIndex { is_new, warnings })
     }
 
     async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
@@ -155,6 +158,7 @@ impl Indexes {
             .keys
             .list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true)
             .await?;
+
         let siblings = found
             .rows
             .iter()
@@ -177,7 +181,8 @@ impl Indexes {
             .map(drop)
     }
 
-    /// Catches up if the index is missing, because another machine may have just created it.
+    /// Returns an index's bucket and definition. Catches up if the index is missing, because
+    /// another node may have just created it.
     async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
         let bucket = self
             .control
@@ -185,7 +190,7 @@ impl Indexes {
             .await?
             .named(bucket)?
             .clone();
-        let known = || {
+        let local_definition = || {
             self.control
                 .state()
                 .schema(bucket.id)
@@ -193,10 +198,11 @@ impl Indexes {
                 .get(name)
                 .cloned()
         };
-        if known().is_none() {
+
+        if local_definition().is_none() {
             self.control.catch_up_if_possible().await;
         }
-        let definition = known().ok_or_else(|| NodeError::NotFound {
+        let definition = local_definition().ok_or_else(|| NodeError::NotFound {
             what: "index",
             name: name.escape_debug().to_string(),
         })?;
@@ -221,32 +227,40 @@ impl Indexes {
         let id = self.control.find_bucket(bucket).await?.id;
         let state = self.control.state();
         let definitions = &state.schema(id).indexes;
-        let all: Vec<Index> = definitions
+        let indexes: Vec<Index> = definitions
             .values()
             .map(|definition| Index::new(id, definition))
             .collect();
-        let members = state
-            .members
-            .keys()
-            .filter_map(|node| Some((*node, state.member(*node)?)))
-            .filter(|_| !all.is_empty());
-        let members: Vec<_> = members.collect();
-        let answers = join_all(
+
+        let members: Vec<_> = if indexes.is_empty() {
+            Vec::new()
+        } else {
+            state
+                .members
+                .keys()
+                .filter_map(|node| Some((*node, state.member(*node)?)))
+                .collect()
+        };
+        let responses = join_all(
             members
                 .iter()
-                .map(|(node, _)| self.progress_of(*node, all.clone())),
+                .map(|(node, _)| self.progress_of(*node, indexes.clone())),
         )
         .await;
-        let view = |(nth, (name, definition)): (usize, (&String, &Definition))| {
+
+        let view = |(position, (name, definition)): (usize, (&String, &Definition))| {
             let machine =
-                |((_, member), answer): (&(NodeId, &Member), &Option<Progress>)| MachineView {
-                    name: member.name.clone(),
-                    percent: answer
-                        .as_ref()
-                        .and_then(|(built, _)| Some(built.get(nth)?.len() * 100 / PARTITIONS)),
-                    error: answer.as_ref().and_then(|(_, error)| error.clone()),
+                |((_, member), response): (&(NodeId, &Member), &Option<BuildProgress>)| {
+                    MachineView {
+                        name: member.name.clone(),
+                        percent: response.as_ref().and_then(|(built, _)| {
+                            Some(built.get(position)?.len() * 100 / PARTITIONS)
+                        }),
+                        error: response.as_ref().and_then(|(_, error)| error.clone()),
+                    }
                 };
-            let machines: Vec<_> = members.iter().zip(&answers).map(machine).collect();
+            let machines: Vec<_> = members.iter().zip(&responses).map(machine).collect();
+
             let percent = machines
                 .iter()
                 .filter_map(|machine| machine.percent)
@@ -265,17 +279,18 @@ impl Indexes {
         Ok(definitions.iter().enumerate().map(view).collect())
     }
 
-    async fn progress_of(&self, node: NodeId, all: Vec<Index>) -> Option<Progress> {
-        let request = IndexRequest::Progress(all);
-        let response = match node {
-            _ if node == self.cluster.who.node => self.answer(0, request).await,
-            _ if self.cluster.is_up(node) => {
-                self.cluster
-                    .request(node, Request::Index(Box::new(request)), ANSWER_BUDGET)
-                    .await?
-            }
-            _ => return None,
+    async fn progress_of(&self, node: NodeId, indexes: Vec<Index>) -> Option<BuildProgress> {
+        let request = IndexRequest::Progress(indexes);
+        let response = if node == self.cluster.who.node {
+            self.handle_request(0, request).await
+        } else if self.cluster.is_up(node) {
+            self.cluster
+                .request(node, Request::Index(Box::new(request)), ANSWER_BUDGET)
+                .await?
+        } else {
+            return None;
         };
+
         let Response::Index(response) = response else {
             return None;
         };
@@ -286,8 +301,8 @@ impl Indexes {
         }
     }
 
-    /// Answers a node whose layout has this version.
-    pub async fn answer(&self, version: u64, request: IndexRequest) -> Response {
+    /// Handles an index request from a node whose layout has this version.
+    pub async fn handle_request(&self, version: u64, request: IndexRequest) -> Response {
         let fields = self.store.fields();
         let response = match request {
             IndexRequest::Search(search) => self.search(version, search).await,
@@ -296,29 +311,31 @@ impl Indexes {
                 fields.failure(),
             )),
         };
-        response.map_or_else(Response::Refused, |response| {
-            Response::Index(Box::new(response))
-        })
+        match response {
+            Ok(response) => Response::Index(Box::new(response)),
+            Err(refusal) => Response::Refused(refusal),
+        }
     }
 
     async fn search(&self, version: u64, search: Search) -> Result<IndexResponse, Why> {
         let view = self.control.view();
         let me = self.cluster.who.node;
         let partitions = search.partitions;
-        let known = view
-            .bucket(search.index.bucket)
-            .filter(|_| self.cluster.is_serving())
-            .ok_or(Why::NotYet)?;
-        let is_foreign = |partition: &PartitionId| {
+        let bucket = view.bucket(search.index.bucket).ok_or(Why::NotYet)?;
+        if !self.cluster.is_serving() {
+            return Err(Why::NotYet);
+        }
+
+        let is_unowned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
-                .reads(known.numbers)
+                .reads(bucket.numbers)
                 .owners
                 .contains(&me)
         };
-        let foreign: Partitions = partitions.iter().filter(is_foreign).collect();
-        let found = if foreign.is_empty() {
-            let turn = self
+        let unowned: Partitions = partitions.iter().filter(is_unowned).collect();
+        let found = if unowned.is_empty() {
+            let permit = self
                 .permits
                 .wait_for_rows_permit()
                 .await
@@ -326,15 +343,16 @@ impl Indexes {
             let keys = self.keys.clone();
             let store = Arc::clone(&self.store);
             let found = worker::block("searching an index", move || {
-                let _turn = turn;
+                let _permit = permit;
                 keys.wait_for_whole_index().map(|()| store.search(&search))
             });
             found
                 .await
                 .map_err(|error| PeerError::from(error).into_refusal())?
         } else {
-            IndexResponse::Without(foreign)
+            IndexResponse::Without(unowned)
         };
+
         // If a partition has moved, its rows may have been removed during the search.
         if has_moved(&self.control.view(), version, partitions) {
             Err(Why::Stale)
@@ -359,12 +377,12 @@ impl Indexes {
             "The indexes on fields are incomplete: {}. Queries need the other machines.",
             self.store.fields().failure()?
         );
-        let to_do = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
+        let remedy = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
         Some(Finding::new(
             Code::IndexFailing,
             me,
             cause,
-            to_do.to_owned(),
+            remedy.to_owned(),
         ))
     }
 }

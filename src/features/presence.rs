@@ -40,8 +40,8 @@ mod room;
 mod sweeper;
 pub mod view;
 
-/// Locks that the ids of a bucket share.
-const STRIPES: usize = 2048;
+/// The number of locks over which the ids of a bucket are spread by their hash.
+const LOCK_STRIPES: usize = 2048;
 
 pub struct Presence {
     control: Arc<Control>,
@@ -50,42 +50,46 @@ pub struct Presence {
     keys: Keys,
     watches: Arc<Watches>,
     stopping: Stopping,
-    buckets: Mutex<BTreeMap<BucketId, Arc<Tracked>>>,
-    /// Buckets from this number on were made after this node's start.
-    first_new: BucketId,
+    buckets: Mutex<BTreeMap<BucketId, Arc<TrackedBucket>>>,
+    /// Buckets with this id or a higher one were created after this node's start.
+    first_new_bucket: BucketId,
     /// Makes the first arrivals of a bucket share one control command.
-    starting: tokio::sync::Mutex<()>,
+    start_lock: tokio::sync::Mutex<()>,
     renewals: AtomicU64,
     writes: AtomicU64,
     failures: AtomicU64,
 }
 
-/// One bucket with presence.
-struct Tracked {
+/// What this node keeps in memory for one bucket with presence.
+struct TrackedBucket {
     bucket: BucketId,
     /// The internal bucket of its rows.
     rows: BucketId,
+    /// The ids that renew at this node.
     table: Mutex<Table>,
-    /// None before all rows were read, and while changes may go unnoticed.
+    /// The ids that are present in the whole cluster. It is `None` before all rows were read, and
+    /// while changes may go unnoticed.
     roster: Mutex<Option<Roster>>,
     departures: Mutex<departures::Departures>,
-    /// Held while this node reads and writes its row of an id.
-    stripes: Vec<tokio::sync::Mutex<()>>,
-    /// When each node was last heard. It also covers nodes that have left the cluster.
-    heard_at: Mutex<BTreeMap<NodeId, SteadyTime>>,
+    /// An id's lock is held while this node reads and writes its row of that id.
+    id_locks: Vec<tokio::sync::Mutex<()>>,
+    /// When this node last received a message from each peer, including peers that have left the
+    /// cluster.
+    last_contact: Mutex<BTreeMap<NodeId, SteadyTime>>,
     began: SteadyTime,
+    /// The steady time from which the rows of lost nodes may be removed.
     sweeps_from_ms: AtomicU64,
 }
 
-impl Tracked {
+impl TrackedBucket {
     fn index_key(&self, id: &str) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(self.rows, &Key::new(id.into())?))
     }
 
     async fn lock(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         Some(
-            self.stripes
-                .get(checksum::crc32c(&[id.as_bytes()]) as usize % STRIPES)?
+            self.id_locks
+                .get(checksum::crc32c(&[id.as_bytes()]) as usize % LOCK_STRIPES)?
                 .lock()
                 .await,
         )
@@ -94,7 +98,7 @@ impl Tracked {
 
 impl Presence {
     pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>) -> Self {
-        let first_new = BucketId(runtime.control.state().next_bucket);
+        let first_new_bucket = BucketId(runtime.control.state().next_bucket);
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -103,8 +107,8 @@ impl Presence {
             watches,
             stopping: runtime.stopping.clone(),
             buckets: Default::default(),
-            first_new,
-            starting: Default::default(),
+            first_new_bucket,
+            start_lock: Default::default(),
             renewals: Default::default(),
             writes: Default::default(),
             failures: Default::default(),
@@ -113,52 +117,55 @@ impl Presence {
 
     /// Starts a sweeper for each bucket with presence, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         loop {
             for bucket in self.control.view().state.buckets_with_presence() {
                 self.tracked(bucket);
             }
             tokio::select! {
-                _never_closed = moved.changed() => {}
+                _never_closed = control_changes.changed() => {}
                 () = self.stopping.begun() => return,
             }
         }
     }
 
-    /// `None` if the bucket has no presence.
-    fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<Tracked>> {
+    /// Returns the state of a bucket, and starts its sweeper on first use. Returns `None` if the
+    /// bucket has no presence.
+    fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<TrackedBucket>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
-        if let Some(tracked) = buckets
-            .get(&bucket)
-            .filter(|tracked| view.bucket(tracked.rows).is_some())
+        if let Some(tracked) = buckets.get(&bucket)
+            && view.bucket(tracked.rows).is_some()
         {
             return Some(Arc::clone(tracked));
         }
-        let tracked = Arc::new(Tracked {
+
+        let tracked = Arc::new(TrackedBucket {
             bucket,
             rows: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
             table: Mutex::default(),
             roster: Mutex::default(),
             departures: Mutex::default(),
-            stripes: std::iter::repeat_with(Default::default)
-                .take(STRIPES)
+            id_locks: std::iter::repeat_with(Default::default)
+                .take(LOCK_STRIPES)
                 .collect(),
-            heard_at: Mutex::default(),
+            last_contact: Mutex::default(),
             began: SteadyTime::now(),
             sweeps_from_ms: AtomicU64::new(u64::MAX),
         });
         buckets.insert(bucket, Arc::clone(&tracked));
+
         let this = Arc::clone(self);
-        let kept = Arc::clone(&tracked);
+        let swept = Arc::clone(&tracked);
         worker::keep("presence sweeper", move || {
-            Arc::clone(&this).keep(Arc::clone(&kept))
+            Arc::clone(&this).run_sweeper(Arc::clone(&swept))
         });
         Some(tracked)
     }
 
-    /// Like `tracked`, by name. The first arrival may have just happened at another node.
-    async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<Tracked>>, NodeError> {
+    /// Like [`Self::tracked`], but by name. Catches up if the bucket has no presence, because the
+    /// first id may have just arrived at another node.
+    async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<TrackedBucket>>, NodeError> {
         let id = self
             .control
             .view_with_bucket(bucket)
@@ -171,15 +178,16 @@ impl Presence {
         Ok(self.tracked(id))
     }
 
+    /// Enables presence for a bucket, unless a concurrent arrival has done so.
     async fn start(
         self: &Arc<Self>,
         caller: &Caller,
         bucket: &str,
-    ) -> Result<Arc<Tracked>, NodeError> {
-        let _turn = self.starting.lock().await;
+    ) -> Result<Arc<TrackedBucket>, NodeError> {
+        let _guard = self.start_lock.lock().await;
         let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
         if find()?.is_none() {
-            self.make_room(caller).await?;
+            self.free_bucket_slot(caller).await?;
             self.control
                 .submit(
                     caller,
@@ -209,13 +217,15 @@ impl Presence {
                 reason: "it must be between 1s and 24h".to_owned(),
             });
         }
+
         let tracked = match self.find(bucket).await? {
             Some(tracked) => tracked,
             None => Box::pin(self.start(caller, bucket)).await?,
         };
         if !tracked.table.lock().has(id) {
-            tracked.check_room(id, caller.share.as_deref())?;
+            tracked.check_capacity(id, caller.share.as_deref())?;
         }
+
         let row = Row {
             node: self.cluster.who.node,
             ttl_ms,
@@ -223,6 +233,7 @@ impl Presence {
             value,
         };
         self.renewals.fetch_add(1, Ordering::Relaxed);
+        // A renewal that the table can record in memory needs no write.
         if tracked
             .table
             .lock()
@@ -230,17 +241,19 @@ impl Presence {
         {
             return Ok(false);
         }
+
         if let Some(share) = &caller.share {
             tracked.table.lock().assign(id, share.number());
         }
-        let _turn = tracked.lock(id).await;
-        // Again, because the entry may have ended during a long wait for the lock.
+        let _guard = tracked.lock(id).await;
+        // Renew again, because the entry may have expired during a long wait for the lock.
         tracked
             .table
             .lock()
             .renew(id, &row, SteadyTime::now().as_millis());
+
         tracked.table.lock().begin_check(id);
-        let replaced = Box::pin(self.fulfil(&tracked, id, Intent::Hold(row.clone()))).await?;
+        let replaced = Box::pin(self.apply_intent(&tracked, id, Intent::Hold(row.clone()))).await?;
         tracked.table.lock().stored(id, &row);
         Ok(replaced.is_some())
     }
@@ -250,11 +263,14 @@ impl Presence {
         let Some(tracked) = self.find(bucket).await? else {
             return Ok(());
         };
-        let rows = Box::pin(self.fulfil(&tracked, id, Intent::Remove))
+
+        let rows = Box::pin(self.apply_intent(&tracked, id, Intent::Remove))
             .await?
             .unwrap_or_default();
         self.signed_off(tracked.bucket, id);
-        // The watch also notifies them, but a renewal that arrives before it would write nothing.
+
+        // Notify the other nodes that had a row. Their watch notifies them too, but a renewal that
+        // arrived before its event would write nothing.
         let others = rows
             .iter()
             .map(|row| row.node)
@@ -270,42 +286,45 @@ impl Presence {
     /// Records a departure through this node or another.
     pub fn signed_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
-        tracked.inspect(|tracked| {
+        if let Some(tracked) = tracked {
             tracked
                 .table
                 .lock()
-                .signed_off(id, SteadyTime::now().as_millis())
-        });
+                .signed_off(id, SteadyTime::now().as_millis());
+        }
     }
 
-    /// How long a node has been silent; none while it is up.
-    fn away_ms(&self, tracked: &Tracked, node: NodeId) -> Option<u64> {
-        let heard_at = || {
-            tracked
-                .heard_at
-                .lock()
-                .get(&node)
-                .copied()
-                .unwrap_or(tracked.began)
-        };
-        (!self.cluster.is_up(node)).then(|| time::millis(heard_at().elapsed()))
+    /// Returns the time since the last message from a node, or `None` while it is up.
+    fn unreachable_ms(&self, tracked: &TrackedBucket, node: NodeId) -> Option<u64> {
+        if self.cluster.is_up(node) {
+            return None;
+        }
+
+        let last_contact = tracked
+            .last_contact
+            .lock()
+            .get(&node)
+            .copied()
+            .unwrap_or(tracked.began);
+        Some(time::millis(last_contact.elapsed()))
     }
 
     /// Reads the rows of an id and writes them if needed. After a write it returns the previous
     /// rows.
-    async fn fulfil(
+    async fn apply_intent(
         &self,
-        tracked: &Tracked,
+        tracked: &TrackedBucket,
         id: &str,
-        wish: Intent,
+        intent: Intent,
     ) -> Result<Option<Vec<Row>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
         let Some(Write { replaces, row }) =
-            presence::plan(&stored, &wish, |node| self.away_ms(tracked, node))
+            presence::plan(&stored, &intent, |node| self.unreachable_ms(tracked, node))
         else {
             return Ok(None);
         };
+
         let put = |row: Row| Action::Put {
             content_type: String::new(),
             body: Blob(row.encode().into()),
@@ -340,12 +359,13 @@ impl Subsystem for Presence {
 
     fn gauges(&self) -> Vec<Gauge> {
         let buckets: Vec<_> = self.buckets.lock().values().cloned().collect();
-        let sum = |count: fn(&Tracked) -> usize| {
+        let sum = |count: fn(&TrackedBucket) -> usize| {
             buckets.iter().map(|tracked| count(tracked) as u64).sum()
         };
         let gauge = |name, help, value| Gauge { name, help, value };
         let total =
             |name, help, count: &AtomicU64| gauge(name, help, count.load(Ordering::Relaxed));
+
         vec![
             gauge(
                 "ringfort_presence_ids",

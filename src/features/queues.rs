@@ -105,7 +105,7 @@ pub struct Queue {
     /// A round-robin counter that spreads takes over the owners.
     next_owner: AtomicU64,
     /// When a worker last polled this node for a job, in cluster time.
-    asked_ms: AtomicU64,
+    last_poll_ms: AtomicU64,
     scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
 }
 
@@ -123,7 +123,7 @@ pub fn check_access(
     queue: &str,
     group: Option<&str>,
 ) -> Result<(), NodeError> {
-    let (target, why) = match group {
+    let (target, reason) = match group {
         _ if caller.is_app() => (Target::Prefix(b""), "this queue is outside"),
         Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
         None => (
@@ -131,11 +131,12 @@ pub fn check_access(
             "without a `group` this needs the whole queue",
         ),
     };
+
     caller.check(need)?;
     if caller.reaches(need, queue, target) {
         Ok(())
     } else {
-        Err(caller.out_of_reach(why))
+        Err(caller.out_of_reach(reason))
     }
 }
 
@@ -202,10 +203,10 @@ impl Queues {
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
-            let why = format!(
+            let reason = format!(
                 "bucket `{name}` is of kind {kind}; create a queue with `ringfort queue create NAME`"
             );
-            return Err(Reason::Conflict.because(why).into());
+            return Err(Reason::Conflict.because(reason).into());
         }
         Ok(self.get_or_init_queue(name, bucket.id))
     }
@@ -219,7 +220,7 @@ impl Queues {
             poller: Default::default(),
             waiting_takes: AtomicUsize::new(0),
             next_owner: AtomicU64::new(0),
-            asked_ms: AtomicU64::new(self.cluster.time_ms()),
+            last_poll_ms: AtomicU64::new(self.cluster.time_ms()),
             scan: Arc::default(),
         };
         Arc::clone(
@@ -291,12 +292,12 @@ impl Queues {
             .as_ref()
             .and_then(|it| it.live(0))
             .map_or(&[][..], |(_, body)| &body.0);
-        let ends_a_job = |row: Row| {
+        let completes_job = |row: Row| {
             row.jobs
                 .iter()
                 .any(|job| done.is_some() && job.take == done && !job.failed)
         };
-        if row.len() <= UNCHARGED_ROW_BYTES || Row::decode(row).is_some_and(ends_a_job) {
+        if row.len() <= UNCHARGED_ROW_BYTES || Row::decode(row).is_some_and(completes_job) {
             return Ok(());
         }
         share.admit_write(row.len() - UNCHARGED_ROW_BYTES)
@@ -320,18 +321,20 @@ impl Queues {
         Ok(excess(self.keys.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `once` is an idempotency key, scoped to its sender. `parent_run` is set if a
-    /// running job of the app makes the put.
+    /// Enqueues a job. `idempotency_key` is scoped to its sender. `parent_run` is set if a running
+    /// job of the app makes the put.
     pub async fn put(
         &self,
         queue: &str,
         options: &JobOptions,
         (content_type, body): (String, &[u8]),
-        once: Option<&[u8]>,
+        idempotency_key: Option<&[u8]>,
         parent_run: Option<&JobRun>,
     ) -> Result<PutJobResponse, NodeError> {
         let queue = self.by_name(queue).await?;
-        let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
+        let name = idempotency_key.map(|idempotency_key| {
+            OpId(u128::from_le_bytes(checksum::sha256_16(&[idempotency_key])))
+        });
         let job = NewJob {
             name,
             ..options.build_job(content_type, body)?
@@ -358,6 +361,7 @@ impl Queues {
                 name.map_or_else(random, |name| Ok(name.0))?
             ),
         };
+
         let row_key = queue.key(&key)?;
         if options.group.is_none() && name.is_none() {
             self.keys.strong().claim_unused_key(&row_key);
@@ -383,6 +387,7 @@ impl Queues {
             if reply.is_a_change() { OK } else { "duplicate" },
             1,
         );
+
         Ok(PutJobResponse {
             id: JobId { job, key }.to_string(),
             duplicate: !reply.is_a_change(),
@@ -402,7 +407,8 @@ impl Queues {
             .map(drop)
     }
 
-    /// With `next`, the same proposal also leases the next job of the group.
+    /// Applies a report to its job's row. With `next`, the same proposal also leases the next job
+    /// of the group.
     async fn apply_report(
         &self,
         queue: &Queue,
@@ -420,7 +426,11 @@ impl Queues {
             Report::Charge { error } | Report::Defer { reason: error, .. } => {
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
-            Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
+            Report::Extend { lease_ms } => {
+                if let Some(lease_ms) = *lease_ms {
+                    options::check_lease(lease_ms)?;
+                }
+            }
             Report::Done | Report::Release | Report::Save(_) => {}
         }
 
@@ -574,14 +584,14 @@ impl Queues {
             QueueRequest::Charge { device, bytes } => Ok(self.handle_charge(device, bytes)),
             QueueRequest::Count {
                 partitions,
-                is_wanted_now,
+                is_wanted_now: is_interactive,
             } => {
                 // Respond before the requester times out, or this node would appear unresponsive. A
                 // slower scan continues in the background, and its result serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
                 let count = worker::spawn(
                     "counting jobs",
-                    Arc::clone(self).count_locally(queue, partitions, is_wanted_now),
+                    Arc::clone(self).count_locally(queue, partitions, is_interactive),
                 );
                 let counts = tokio::time::timeout(budget, count)
                     .await

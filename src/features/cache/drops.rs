@@ -14,8 +14,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Cache {
-    /// Adds the bucket of markers. The cache also works without it, as without a majority.
-    pub(super) async fn start_drops(&self, caller: &Caller) {
+    /// Creates the bucket of drop markers if it is missing. A failure, as when the control group
+    /// has no majority, is only logged, because the cache also works without markers.
+    pub(super) async fn create_marker_bucket(&self, caller: &Caller) {
         let state = self.control.state();
         if !state.buckets.contains_key(DROPS_BUCKET)
             && let Err(error) = self.control.submit(caller, Command::StartCacheDrops).await
@@ -24,95 +25,109 @@ impl Cache {
         }
     }
 
-    /// The bucket of markers for this bucket's results. `None` if `r + w ≤ n`, because markers need
-    /// a majority and such a bucket has opted out of that.
-    fn markers(&self, bucket: &str) -> Option<Bucket> {
+    /// Returns the bucket with the drop markers for this bucket's results. Returns `None` if it
+    /// does not exist or if `r + w ≤ n`, because markers need a majority and such a bucket has
+    /// opted out of that.
+    fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
-        state
-            .buckets
-            .get(DROPS_BUCKET)
-            .filter(|_| r + w > n)
-            .cloned()
+        if r + w <= n {
+            return None;
+        }
+        state.buckets.get(DROPS_BUCKET).cloned()
     }
 
-    /// None without markers.
+    /// Reads the result's drop marker. Returns `None` if its bucket uses no markers.
     pub(super) async fn last_drop(
         &self,
-        question: &CacheQuery,
+        query: &CacheQuery,
     ) -> Result<Option<LastDrop>, NodeError> {
-        let Some(markers) = self.markers(&question.bucket) else {
+        let Some(marker_bucket) = self.marker_bucket(&query.bucket) else {
             return Ok(None);
         };
-        let key = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.key))?);
+        let key = IndexKey::new(marker_bucket.id, &Key::new(LastDrop::key_of(&query.key))?);
         Ok(Some(LastDrop::of(
             self.keys.read_key(&key, None).await?.as_deref(),
         )))
     }
 
+    /// Returns whether the result was dropped after `basis` was read.
     pub(super) async fn was_dropped(
         &self,
-        question: &CacheQuery,
+        query: &CacheQuery,
         basis: ComputationBasis,
     ) -> Result<bool, NodeError> {
         if basis.last_drop.is_some() {
-            self.learn_of_markers().await;
+            self.catch_up_on_marker_bucket().await;
         }
-        match self.last_drop(question).await? {
-            Some(now) => Ok(now.is_after(basis.last_drop.unwrap_or_default())),
+
+        match self.last_drop(query).await? {
+            Some(last_drop) => Ok(last_drop.is_after(basis.last_drop.unwrap_or_default())),
             None if basis.last_drop.is_some() => Err(NodeError::Busy),
             None => Ok(false),
         }
     }
 
-    /// After the write of a result: deletes it again unless it is certain that no drop came in
-    /// between.
+    /// Deletes a result that was just written, unless it is certain that it was not dropped
+    /// meanwhile. Returns whether it was dropped.
     pub(super) async fn undo_if_dropped(
         &self,
-        question: &CacheQuery,
+        query: &CacheQuery,
         basis: ComputationBasis,
     ) -> Result<bool, NodeError> {
-        let was_dropped = self.was_dropped(question, basis).await;
+        let was_dropped = self.was_dropped(query, basis).await;
         if !matches!(was_dropped, Ok(false)) {
-            let deleted = self.keys.put(
-                &question.bucket,
-                question.id.clone(),
+            let delete = self.keys.put(
+                &query.bucket,
+                query.id.clone(),
                 Action::Delete,
                 WriteOptions::default(),
             );
-            deleted.await.map_err(|_stays| NodeError::OutcomeUnknown {
-                acked_by: Vec::new(),
-            })?;
+            delete
+                .await
+                .map_err(|_delete_failed| NodeError::OutcomeUnknown {
+                    acked_by: Vec::new(),
+                })?;
         }
         was_dropped
     }
 
-    /// Another node may have just added the bucket of markers.
-    async fn learn_of_markers(&self) {
+    /// Catches up with the control group if the bucket of markers is missing, because another node
+    /// may have just created it.
+    async fn catch_up_on_marker_bucket(&self) {
         if !self.control.state().buckets.contains_key(DROPS_BUCKET) {
             self.control.catch_up_if_possible().await;
         }
     }
 
-    /// Deletes a result and invalidates its tickets. Retry after an error.
+    /// Deletes a result and invalidates its tickets. After an error the caller must retry, because
+    /// the tickets may still be valid.
     pub async fn drop_result(
         &self,
         caller: &Caller,
         (bucket, id): (String, Key),
     ) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
-        self.learn_of_markers().await;
-        Box::pin(self.start_drops(caller)).await;
+        self.catch_up_on_marker_bucket().await;
+        Box::pin(self.create_marker_bucket(caller)).await;
+
         let view = self.control.view();
-        let mark = Action::Put {
+        let put_marker = Action::Put {
             content_type: String::new(),
             body: Blob::default(),
             ttl_ms: None,
         };
-        let marked = match self.markers(&bucket) {
-            Some(markers) => Box::pin(self.keys.put_internal(&view, &markers, &marker, mark)).await,
+        let marked = match self.marker_bucket(&bucket) {
+            Some(marker_bucket) => {
+                Box::pin(
+                    self.keys
+                        .put_internal(&view, &marker_bucket, &marker, put_marker),
+                )
+                .await
+            }
             None => Ok(()),
         };
+
         // Delete even if the marker failed: a full disk refuses the marker but accepts a delete.
         self.keys
             .put(&bucket, id, Action::Delete, WriteOptions::default())

@@ -1,5 +1,5 @@
-//! The first live owner of a result holds the lease for its computation. The callers on one node
-//! queue up, and only the first one asks that owner.
+//! The first live owner of a result keeps the lease for its computation. The waiting callers on one
+//! node form a queue, and only the one at its front sends requests to that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,136 +16,161 @@ use ringfort_runtime::error::NodeError;
 
 /// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an
 /// expired lease.
-const AWAIT: Duration = Duration::from_secs(1);
+const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The callers on this node that wait for one computation.
 #[derive(Default)]
-pub(super) struct Line {
-    first: tokio::sync::Mutex<()>,
-    /// The job is done or outdated.
-    over: Notify,
+pub(super) struct WaitQueue {
+    /// The caller at the front of the queue holds this lock.
+    front: tokio::sync::Mutex<()>,
+    /// Signals that the computation has finished or is outdated.
+    finished: Notify,
 }
 
 /// A caller in a queue. The last one to leave removes the queue.
-struct InLine<'c> {
+struct QueuedCaller<'c> {
     cache: &'c Cache,
-    job: ComputationId,
-    line: Arc<Line>,
+    computation: ComputationId,
+    queue: Arc<WaitQueue>,
 }
 
-impl Drop for InLine<'_> {
+impl Drop for QueuedCaller<'_> {
     fn drop(&mut self) {
-        let mut lines = self.cache.lines.lock();
-        // Under the lock, so that the last of several that end together sees itself as the last.
-        drop(std::mem::take(&mut self.line));
-        if lines
-            .get(&self.job)
-            .is_some_and(|line| Arc::strong_count(line) == 1)
+        let mut wait_queues = self.cache.wait_queues.lock();
+        // Drop the reference under the lock, so that if several callers leave together, the last
+        // one sees that the queue is unused.
+        drop(std::mem::take(&mut self.queue));
+        if wait_queues
+            .get(&self.computation)
+            .is_some_and(|queue| Arc::strong_count(queue) == 1)
         {
-            lines.remove(&self.job);
+            wait_queues.remove(&self.computation);
         }
     }
 }
 
 impl Cache {
     /// Handles a lease request as the owner. Returns whether the lease was free.
-    pub async fn answer(&self, job: ComputationId, ask: Ask) -> bool {
+    pub async fn handle_request(&self, computation: ComputationId, request: Ask) -> bool {
         let signal = self
             .released
-            .get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
+            .get(usize::from(computation.0.to_le_bytes()[0]) % self.released.len());
         let released = signal.map(Notify::notified);
+
         let is_free = self
             .leases
             .lock()
-            .ask(job, ask, SteadyTime::now().as_millis());
-        match (ask, signal.zip(released)) {
+            .ask(computation, request, SteadyTime::now().as_millis());
+
+        match (request, signal.zip(released)) {
             (Ask::Release, Some((signal, _))) => signal.notify_waiters(),
-            (Ask::Await, Some((_, released))) if !is_free => drop(timeout(AWAIT, released).await),
+            (Ask::Await, Some((_, released))) if !is_free => {
+                drop(timeout(AWAIT_TIMEOUT, released).await)
+            }
             _ => {}
         }
         is_free
     }
 
-    /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may
-    /// be computed twice.
-    pub(super) async fn ask(
+    /// Sends a lease request to the first owner that responds, and returns whether the lease was
+    /// free. Owners do not share their leases, so after a failover a result may be computed twice.
+    pub(super) async fn request_lease(
         &self,
-        question: &CacheQuery,
-        job: ComputationId,
-        ask: Ask,
+        query: &CacheQuery,
+        computation: ComputationId,
+        request: Ask,
     ) -> Result<bool, NodeError> {
-        for owner in self.cluster.live_owners(&question.key) {
+        for owner in self.cluster.live_owners(&query.key) {
             if owner == self.cluster.who.node {
-                return Ok(self.answer(job, ask).await);
+                return Ok(self.handle_request(computation, request).await);
             }
-            let answer = self
+
+            let response = self
                 .cluster
-                .request(owner, Request::Lease { job, ask }, AWAIT + ANSWER_BUDGET)
+                .request(
+                    owner,
+                    Request::Lease {
+                        job: computation,
+                        ask: request,
+                    },
+                    AWAIT_TIMEOUT + ANSWER_BUDGET,
+                )
                 .await;
-            if let Some(Response::Lease(is_free)) = answer {
+            if let Some(Response::Lease(is_free)) = response {
                 return Ok(is_free);
             }
         }
+
         Err(NodeError::TooFewOwners {
             answered: 0,
             need: 1,
         })
     }
 
-    pub(super) async fn release(&self, question: &CacheQuery, job: ComputationId) {
-        let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
+    pub(super) async fn release(&self, query: &CacheQuery, computation: ComputationId) {
+        let _lease_expires_on_failure = self.request_lease(query, computation, Ask::Release).await;
     }
 
-    /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`]
-    /// on timeout.
+    /// Waits for the result of a computation, or for the ticket to compute it. Returns
+    /// [`Lookup::Computing`] on timeout.
     pub async fn wait(
         &self,
-        question: &CacheQuery,
-        mut job: ComputationId,
+        query: &CacheQuery,
+        mut computation: ComputationId,
         wait: Duration,
     ) -> Result<Lookup, NodeError> {
-        let until = Instant::now() + wait;
+        let deadline = Instant::now() + wait;
         loop {
-            let line = Arc::clone(self.lines.lock().entry(job).or_default());
-            let place = InLine {
+            let queue = Arc::clone(self.wait_queues.lock().entry(computation).or_default());
+            let caller = QueuedCaller {
                 cache: self,
-                job,
-                line,
+                computation,
+                queue,
             };
-            let first = tokio::select! {
-                first = place.line.first.lock() => Some(first),
-                () = place.line.over.notified() => None,
-                () = tokio::time::sleep_until(until) => return Ok(Lookup::Computing(job)),
+
+            let front = tokio::select! {
+                front = caller.queue.front.lock() => Some(front),
+                () = caller.queue.finished.notified() => None,
+                () = tokio::time::sleep_until(deadline) => return Ok(Lookup::Computing(computation)),
             };
-            let lookup = match first {
-                Some(_first) => self.wait_as_first(question, &place, until).await?,
-                None => self.look_up(question).await?,
+            let lookup = match front {
+                Some(_front) => self.wait_at_front(query, &caller, deadline).await?,
+                None => self.lookup(query).await?,
             };
+
             match lookup {
-                Lookup::Computing(next) if Instant::now() < until => job = next,
+                Lookup::Computing(next) if Instant::now() < deadline => computation = next,
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(_) => return Ok(lookup),
             }
         }
     }
 
-    async fn wait_as_first(
+    /// Polls the owner on behalf of the whole queue, and wakes the other callers if their lookup
+    /// would now give something new.
+    async fn wait_at_front(
         &self,
-        question: &CacheQuery,
-        place: &InLine<'_>,
-        until: Instant,
+        query: &CacheQuery,
+        caller: &QueuedCaller<'_>,
+        deadline: Instant,
     ) -> Result<Lookup, NodeError> {
         loop {
-            let Ok(asked) = timeout_at(until, self.ask(question, place.job, Ask::Await)).await
+            let Ok(awaited) = timeout_at(
+                deadline,
+                self.request_lease(query, caller.computation, Ask::Await),
+            )
+            .await
             else {
-                return Ok(Lookup::Computing(place.job));
+                return Ok(Lookup::Computing(caller.computation));
             };
-            asked?;
-            let lookup = self.look_up(question).await?;
+            awaited?;
+
+            let lookup = self.lookup(query).await?;
             match lookup {
-                Lookup::Computing(job) if job == place.job => continue,
+                Lookup::Computing(computation) if computation == caller.computation => continue,
                 // This caller got the ticket, so the others keep waiting.
                 Lookup::Miss(Some(_)) => {}
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => {
-                    place.line.over.notify_waiters()
+                    caller.queue.finished.notify_waiters()
                 }
             }
             return Ok(lookup);

@@ -1,4 +1,5 @@
-//! Documents in a backup: one line for each version, with its body.
+//! Saves documents to a backup and restores them. A backup has one line for each version, with its
+//! body.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,14 +21,15 @@ pub struct SavedVersion {
     pub author: String,
     pub staged: bool,
     pub cancelled: bool,
-    /// The content type and the body in base64; none where the version removes the document.
+    /// The content type and the body in base64, or `None` if the version removes the document.
     pub content: Option<(String, String)>,
-    /// In place of `content`, the description of a body that was given up after damage.
+    /// Replaces `content` if the body was given up after damage, and describes that body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<Content>,
 }
 
 impl DocumentService {
+    /// Builds the backup line of one version.
     pub async fn saved(
         &self,
         name: &str,
@@ -85,6 +87,7 @@ impl DocumentService {
             content,
             lost,
         } = saved;
+
         let decode = |(content_type, body): (String, String)| {
             let body = codec::from_base64(&body)
                 .ok_or_else(|| NodeError::Unsuitable(format!("document `{name}` is damaged")))?;
@@ -103,22 +106,22 @@ impl DocumentService {
             is_cancelled: cancelled,
             content,
         };
-        if let Some(document) = self
-            .all()
-            .all
-            .get(&name)
-            .filter(|document| document.last_number() != previous)
+
+        if let Some(document) = self.documents().all.get(&name)
+            && document.last_number() != previous
         {
             return Ok(document
                 .version(number)
                 .is_some_and(|known| known.is_copy_of(&version)));
         }
+
         let command = DocumentCommand::Restore {
             name,
             version: Box::new(version),
             sealed_ms,
         };
-        // One entry in the audit for each document: a long history would push out all others.
+        // Audit only the first version of each document, because a long history would push all
+        // other entries out of the audit.
         if previous == 0 {
             self.control
                 .submit(caller, Command::Document(command))
@@ -130,7 +133,8 @@ impl DocumentService {
             )
             .await?;
         }
-        // At once, so that the control state never holds all old bodies.
+
+        // Archive after each version, so that the control state never holds all old bodies.
         self.archive().await?;
         Ok(true)
     }

@@ -16,69 +16,70 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::documents::Served;
 
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
-            _ = Box::pin(async { tokio::join!(self.keep_served(), self.keep_history()) }) => {}
+            _ = Box::pin(async { tokio::join!(self.keep_saving_served(), self.keep_sealing_and_archiving()) }) => {}
             () = self.stopping.begun() => {}
         }
     }
 
-    /// The part that never waits for another node.
-    async fn keep_served(&self) {
-        let mut moved = self.control.watch_index();
+    /// Saves each version switch to this node's disk. Unlike sealing, this sends no command to the
+    /// control group.
+    async fn keep_saving_served(&self) {
+        let mut control_changes = self.control.watch_index();
         let mut on_disk = *self.served.lock();
         loop {
-            let documents = self.all();
+            let documents = self.documents();
             let now_ms = self.settled_now_ms(&documents).await;
+
             let served = *self.served.lock();
             if served != on_disk {
                 on_disk = served;
-                if let Err(error) = self.save(served).await {
+                if let Err(error) = self.save_served(served).await {
                     tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
                 }
             }
+
             let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
-            let _time_to_look = timeout(
-                if is_staged {
-                    Duration::from_millis(CLOCK_POLL_MS)
-                } else {
-                    Duration::MAX
-                },
-                moved.changed(),
-            )
-            .await;
+            let wait = if is_staged {
+                Duration::from_millis(CLOCK_POLL_MS)
+            } else {
+                Duration::MAX
+            };
+            let _changed_or_timed_out = timeout(wait, control_changes.changed()).await;
         }
     }
 
-    async fn save(&self, served: Served) -> Result<(), NodeError> {
-        const DOING: &str = "noting the versions of documents";
+    async fn save_served(&self, served: Served) -> Result<(), NodeError> {
+        const ACTIVITY: &str = "noting the versions of documents";
         let dir = self.data_dir.clone();
         let write = move || {
             ringfort_store::documents::write(&dir, served).map_err(|source| NodeError::Io {
-                doing: DOING,
+                doing: ACTIVITY,
                 source,
             })
         };
-        worker::block(DOING, write).await
+        worker::block(ACTIVITY, write).await
     }
 
-    /// Only the leader of the control group does this, to avoid duplicate commands.
-    async fn keep_history(&self) {
-        let mut moved = self.control.watch_index();
+    /// Seals each version switch and archives old bodies. Only the leader of the control group does
+    /// this, to avoid duplicate commands.
+    async fn keep_sealing_and_archiving(&self) {
+        let mut control_changes = self.control.watch_index();
         loop {
-            let documents = self.all();
+            let documents = self.documents();
             if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {
-                let _never_closed = moved.changed().await;
+                let _never_closed = control_changes.changed().await;
                 continue;
             }
+
             if self.control.group.leadership().is_some() {
-                if let Some(from_ms) = documents
-                    .unsealed()
-                    .min()
-                    .filter(|from_ms| *from_ms <= self.cluster.time_ms())
+                let first_unsealed_ms = documents.unsealed().min();
+                if let Some(from_ms) = first_unsealed_ms
+                    && from_ms <= self.cluster.time_ms()
                 {
                     self.seal(from_ms).await;
                 }
@@ -86,20 +87,23 @@ impl DocumentService {
                     tracing::debug!(%error, "old versions of documents are archived later");
                 }
             }
-            let _time_to_look = timeout(RETRY, moved.changed()).await;
+            let _changed_or_timed_out = timeout(RETRY_DELAY, control_changes.changed()).await;
         }
     }
 
+    /// Moves the bodies of old versions from the control state into the internal bucket.
     pub(super) async fn archive(&self) -> Result<(), NodeError> {
         let view = self.control.view();
         let Some(bucket) = view.state.buckets.get(BUCKET) else {
             return Ok(());
         };
+
         let due: Vec<_> = view.state.sections.documents.to_archive().collect();
         for (name, version) in due {
             let Some((content, body)) = version.content.as_ref().zip(version.body()) else {
                 continue;
             };
+
             let action = Action::Put {
                 content_type: String::new(),
                 body: body.clone(),
@@ -112,6 +116,7 @@ impl DocumentService {
                 action,
             ))
             .await?;
+
             let command = DocumentCommand::Archive {
                 name: name.clone(),
                 number: version.number,

@@ -1,4 +1,4 @@
-//! Checks the body of a new version and finds its type.
+//! Validates the body of a new version and determines its content type.
 
 use std::io::Read;
 
@@ -15,7 +15,7 @@ use ringfort_transfer::import::text::TextReader;
 
 const JSON: &str = "application/json";
 
-/// Bytes that a request may send for this document.
+/// The most bytes that a request may send for this document.
 pub fn sent_bytes_max(name: &str) -> usize {
     if name == routes::NAME {
         routes::SENT_BYTES_MAX
@@ -37,35 +37,32 @@ pub fn check(
     may_be_empty: bool,
 ) -> Result<Content, NodeError> {
     check_content_type(sent_type)?;
-    let essence = sent_type
+    let media_type = sent_type
         .split(';')
         .next()
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
+
     let (content_type, body) = if name == routes::NAME {
-        (JSON, table(sent, may_be_empty)?)
+        (JSON, normalize_table(sent, may_be_empty)?)
     } else if sent.is_empty() && !may_be_empty {
         return Err(invalid(
             "the document is empty; if that is meant, add `?empty=yes` (`--empty`)",
         ));
-    } else if essence == JSON || essence.ends_with("+json") {
-        (sent_type, json(sent)?)
-    } else if !["", "application/x-www-form-urlencoded"].contains(&essence.as_str()) {
+    } else if media_type == JSON || media_type.ends_with("+json") {
+        (sent_type, check_json(sent)?)
+    } else if !["", "application/x-www-form-urlencoded"].contains(&media_type.as_str()) {
         (sent_type, sent.to_vec())
-    // curl users send one of those two types without meaning to, so detect the real one.
-    } else if let Ok(text) = json(sent) {
+    } else if let Ok(text) = check_json(sent) {
+        // curl sends one of those two types by default, so the real type is detected.
         (JSON, text)
+    } else if std::str::from_utf8(sent).is_ok() {
+        ("text/plain; charset=utf-8", sent.to_vec())
     } else {
-        (
-            if std::str::from_utf8(sent).is_ok() {
-                "text/plain; charset=utf-8"
-            } else {
-                "application/octet-stream"
-            },
-            sent.to_vec(),
-        )
+        ("application/octet-stream", sent.to_vec())
     };
+
     if name != routes::NAME && body.len() > BODY_BYTES_MAX {
         return Err(invalid(format!(
             "a document may have {} KiB; store larger data in a bucket",
@@ -75,9 +72,9 @@ pub fn check(
     Ok(Content::new(content_type.to_owned(), Blob(body.into())))
 }
 
-/// Editors on Windows add a byte order mark or write UTF-16, and the JSON parsers of devices take
-/// neither.
-fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
+/// Converts text to plain UTF-8. Editors on Windows add a byte order mark or write UTF-16, and the
+/// JSON parsers of devices accept neither.
+fn decode_to_utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read = TextReader::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
     read.map_err(|error| {
@@ -89,26 +86,27 @@ fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     Ok(text)
 }
 
-fn json(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
-    let text = utf8(sent)?;
+fn check_json(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
+    let text = decode_to_utf8(sent)?;
     serde_json::from_slice::<IgnoredAny>(&text)
         .map_err(|error| invalid(format!("the document is not JSON: {error}")))?;
     Ok(text)
 }
 
-fn table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
-    let table = Table::parse(&utf8(sent)?).map_err(invalid)?;
+fn normalize_table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
+    let table = Table::parse(&decode_to_utf8(sent)?).map_err(invalid)?;
     if table.rules.is_empty() && !may_be_empty {
         return Err(invalid(
             "the table has no rules, so every device would get 404; if that is meant, add `?empty=yes` (`--empty`)",
         ));
     }
+
     let text = table.text();
     if text.len() > routes::TABLE_BYTES_MAX {
-        let has = text.len().div_ceil(1024);
-        let most = routes::TABLE_BYTES_MAX >> 10;
+        let size_kib = text.len().div_ceil(1024);
+        let size_max_kib = routes::TABLE_BYTES_MAX >> 10;
         return Err(invalid(format!(
-            "the rules have {has} KiB, and {most} KiB is the most; put a large map into a bucket"
+            "the rules have {size_kib} KiB, and {size_max_kib} KiB is the most; put a large map into a bucket"
         )));
     }
     Ok(text.into_bytes())

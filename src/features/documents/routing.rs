@@ -8,9 +8,10 @@ use ringfort_proto::documents::{Content, routes};
 use ringfort_runtime::error::NodeError;
 
 impl DocumentService {
-    /// The table in force with its version. It needs no other node.
+    /// Returns the routing table in force and its version number, from this node's copy of the
+    /// control state.
     pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
-        let documents = self.all();
+        let documents = self.documents();
         let now_ms = self.settled_now_ms(&documents).await;
         let version = documents
             .all
@@ -21,12 +22,13 @@ impl DocumentService {
         else {
             return Ok(None);
         };
-        let known = self
+
+        let cached = self
             .table
             .lock()
             .clone()
             .filter(|(sha256, _)| *sha256 == content.sha256);
-        let table = match known {
+        let table = match cached {
             Some((_, table)) => table,
             None => {
                 let table = Arc::new(self.table_of(content).await?);

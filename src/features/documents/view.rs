@@ -20,11 +20,11 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-/// Rows of the routing table in a bundle.
-const ROUTES_SHOWN: usize = 100;
+/// The most rows that a support bundle shows of the routing table.
+const BUNDLE_ROUTES_MAX: usize = 100;
 
-/// After this time a diff is still right, but no longer the shortest.
-const DIFF_BUDGET: Duration = Duration::from_secs(1);
+/// A diff that takes longer than this is still correct, but may not be the shortest.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "DocumentVersion")]
@@ -38,7 +38,7 @@ pub struct VersionView {
     #[schemars(transform = schema::time)]
     pub made: String,
     pub author: String,
-    /// This version removes the document.
+    /// Whether this version removes the document.
     pub removes: bool,
     pub content_type: Option<String>,
     pub bytes: u64,
@@ -50,7 +50,7 @@ pub struct VersionView {
 pub struct DocumentView {
     pub name: String,
     pub current: Option<VersionView>,
-    /// In the order of their times.
+    /// The versions that have not taken effect yet, the earliest first.
     pub staged: Vec<VersionView>,
     pub versions: u64,
 }
@@ -60,20 +60,22 @@ pub struct DocumentView {
 #[schemars(rename = "DocumentVersions")]
 pub struct VersionsView {
     pub versions: Vec<VersionView>,
-    /// `before` of the next page.
+    /// Pass this as `before` to get the next page.
     pub next: Option<u64>,
 }
 
 impl VersionView {
     fn new(version: &Version, current: Option<u64>, now_ms: u64) -> Self {
-        let state = match version {
-            Version {
-                is_cancelled: true, ..
-            } => "cancelled",
-            Version { from_ms, .. } if *from_ms > now_ms => "staged",
-            Version { number, .. } if Some(*number) == current => "current",
-            Version { .. } => "past",
+        let state = if version.is_cancelled {
+            "cancelled"
+        } else if version.from_ms > now_ms {
+            "staged"
+        } else if Some(version.number) == current {
+            "current"
+        } else {
+            "past"
         };
+
         let content = version.content.as_ref();
         Self {
             version: version.number,
@@ -97,6 +99,7 @@ impl DocumentView {
         let mut staged: Vec<_> = document.staged(now_ms).collect();
         sort::by_key(&mut staged, |version| version.from_ms);
         let staged = staged.into_iter().map(view).collect();
+
         let versions = document.versions.len() as u64;
         Self {
             name: name.to_owned(),
@@ -110,8 +113,8 @@ impl DocumentView {
 impl DocumentService {
     /// All documents by name, including removed ones.
     pub fn views(&self) -> Vec<DocumentView> {
-        let documents = self.all();
-        let now_ms = self.shown_now_ms(&documents);
+        let documents = self.documents();
+        let now_ms = self.display_time_ms(&documents);
         documents
             .all
             .iter()
@@ -119,8 +122,9 @@ impl DocumentService {
             .collect()
     }
 
-    /// Viewing must not switch versions on a node that does not know the cluster's time yet.
-    fn shown_now_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
+    /// Returns the time at which documents are shown. Viewing must not switch versions on a node
+    /// that does not know the cluster's time yet.
+    fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.knows_time() {
             self.now_ms(documents)
         } else {
@@ -130,7 +134,7 @@ impl DocumentService {
 
     pub async fn view(&self, caller: &Caller, name: &str) -> Result<DocumentView, NodeError> {
         check_read(caller, name)?;
-        let documents = self.all_with(name).await;
+        let documents = self.documents_for(name).await;
         Ok(DocumentView::new(
             name,
             documents.named(name)?,
@@ -146,10 +150,11 @@ impl DocumentService {
         limit: usize,
     ) -> Result<VersionsView, NodeError> {
         check_read(caller, name)?;
-        let documents = self.all_with(name).await;
+        let documents = self.documents_for(name).await;
         let document = documents.named(name)?;
         let now_ms = self.settled_now_ms(&documents).await;
         let current = document.in_force(now_ms).map(|version| version.number);
+
         let page = document
             .versions
             .iter()
@@ -159,6 +164,7 @@ impl DocumentService {
             .take(limit)
             .map(|version| VersionView::new(version, current, now_ms))
             .collect();
+
         let first = document.versions.first().map(|first| first.number);
         Ok(VersionsView {
             next: versions
@@ -169,8 +175,8 @@ impl DocumentService {
         })
     }
 
-    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the
-    /// one that it replaces.
+    /// Returns a unified diff of two versions. By default `new` is the highest version that is not
+    /// cancelled, and `old` the one that it replaces.
     pub async fn diff(
         &self,
         caller: &Caller,
@@ -179,8 +185,9 @@ impl DocumentService {
         new: Option<u64>,
     ) -> Result<String, NodeError> {
         check_read(caller, name)?;
-        let documents = self.all_with(name).await;
+        let documents = self.documents_for(name).await;
         let document = documents.named(name)?;
+
         let latest = document
             .versions
             .iter()
@@ -188,24 +195,27 @@ impl DocumentService {
             .find(|version| !version.is_cancelled)
             .map_or(1, |version| version.number);
         let new = self.version(caller, name, new.unwrap_or(latest)).await?;
+
         let earlier = document
             .versions
             .iter()
             .filter(|it| !it.is_cancelled && (it.from_ms, it.number) < (new.from_ms, new.number));
-        let old = match old.or(earlier
-            .max_by_key(|it| (it.from_ms, it.number))
-            .map(|it| it.number))
-        {
+        let replaced = earlier
+            .max_by_key(|version| (version.from_ms, version.number))
+            .map(|version| version.number);
+        let old = match old.or(replaced) {
             Some(number) => Some(self.version(caller, name, number).await?),
             None => None,
         };
-        let before = self.lines(old.as_ref()).await?;
-        let after = self.lines(Some(&new)).await?;
+
+        let before = self.diff_text(old.as_ref()).await?;
+        let after = self.diff_text(Some(&new)).await?;
         let titles = [old.map_or(0, |old| old.number), new.number]
             .map(|number| format!("{name} version {number}"));
+
         worker::block("comparing documents", move || {
             let diff = TextDiff::configure()
-                .timeout(DIFF_BUDGET)
+                .timeout(DIFF_TIMEOUT)
                 .diff_lines(&before, &after);
             Ok(diff
                 .unified_diff()
@@ -215,12 +225,13 @@ impl DocumentService {
         .await
     }
 
-    /// The text that is compared. JSON on one line is laid out first, or each change would change
-    /// everything.
-    async fn lines(&self, version: Option<&Version>) -> Result<String, NodeError> {
+    /// Returns the text of a version for a diff. JSON on one line is split into lines first, or any
+    /// change would mark the whole document as changed.
+    async fn diff_text(&self, version: Option<&Version>) -> Result<String, NodeError> {
         let Some(content) = version.and_then(|version| version.content.as_ref()) else {
             return Ok(String::new());
         };
+
         let body = self.body(content).await?;
         let Ok(text) = std::str::from_utf8(&body.0) else {
             return Ok(format!(
@@ -229,10 +240,11 @@ impl DocumentService {
                 content.key()
             ));
         };
+
         let is_one_line = !text.trim_end().contains('\n')
             && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
         Ok(if is_one_line {
-            one_member_a_line(text.trim_end())
+            split_json_into_lines(text.trim_end())
         } else {
             text.to_owned()
         })
@@ -241,13 +253,13 @@ impl DocumentService {
 
 impl Subsystem for DocumentService {
     fn gauges(&self) -> Vec<Gauge> {
-        let documents = self.all();
+        let documents = self.documents();
         let gauge = |name, help, value: usize| Gauge {
             name,
             help,
             value: value as u64,
         };
-        let now_ms = self.shown_now_ms(&documents);
+        let now_ms = self.display_time_ms(&documents);
         vec![
             gauge(
                 "ringfort_documents",
@@ -266,17 +278,18 @@ impl Subsystem for DocumentService {
         ]
     }
 
-    /// Without their content, except for the paths and servers of routes.
+    /// Lists the documents without their content, except for the paths and servers of routes.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("documents", async {
-            let row = |name: &str, it: &VersionView| {
-                let what = if it.removes {
+            let row = |name: &str, version: &VersionView| {
+                let what = if version.removes {
                     "removes it".to_owned()
                 } else {
-                    format!("{} bytes", it.bytes)
+                    format!("{} bytes", version.bytes)
                 };
-                json!({ "name": name, "version": it.version, "from": it.from, "at": it.made, "by": it.author, "what": what })
+                json!({ "name": name, "version": version.version, "from": version.from, "at": version.made, "by": version.author, "what": what })
             };
+
             let views = self.views();
             let current: Vec<_> = views
                 .iter()
@@ -286,25 +299,27 @@ impl Subsystem for DocumentService {
                 .iter()
                 .flat_map(|it| it.staged.iter().map(|version| row(&it.name, version)))
                 .collect();
+
             let table = self.current_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
             // A table may have a rule for each device, so rules are added up by their first
             // segment.
             let mut routes = BTreeMap::<_, usize>::new();
             for rule in rules {
-                let start = rule
+                let first_segment = rule
                     .path
                     .trim_start_matches('/')
                     .split_once('/')
                     .map_or_else(String::new, |(first, _)| format!("/{first}"));
                 *routes
-                    .entry((format!("{start}/…"), rule.public_target()))
+                    .entry((format!("{first_segment}/…"), rule.public_target()))
                     .or_default() += 1;
             }
             let routes = routes
                 .into_iter()
-                .take(ROUTES_SHOWN)
+                .take(BUNDLE_ROUTES_MAX)
                 .map(|((path, to), count)| json!({ "patterns": path, "to": to, "count": count }));
+
             let failure = table
                 .as_ref()
                 .err()
@@ -327,22 +342,23 @@ impl Subsystem for DocumentService {
 }
 
 /// Breaks valid JSON into lines and leaves its numbers and the order of its members as they are.
-fn one_member_a_line(json: &str) -> String {
+fn split_json_into_lines(json: &str) -> String {
     let mut text = String::new();
     let mut is_quoted = false;
     let mut is_escaped = false;
-    for letter in json.chars() {
-        if !is_quoted && matches!(letter, '}' | ']') && !text.ends_with('\n') {
+    for character in json.chars() {
+        if !is_quoted && matches!(character, '}' | ']') && !text.ends_with('\n') {
             text.push('\n');
         }
-        if is_quoted || !letter.is_whitespace() {
-            text.push(letter);
+        if is_quoted || !character.is_whitespace() {
+            text.push(character);
         }
-        if !is_quoted && matches!(letter, '{' | '[' | ',') {
+        if !is_quoted && matches!(character, '{' | '[' | ',') {
             text.push('\n');
         }
-        is_quoted ^= letter == '"' && !is_escaped;
-        is_escaped = is_quoted && letter == '\\' && !is_escaped;
+
+        is_quoted ^= character == '"' && !is_escaped;
+        is_escaped = is_quoted && character == '\\' && !is_escaped;
     }
     text + "\n"
 }

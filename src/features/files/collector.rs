@@ -83,6 +83,7 @@ impl Files {
                         earlier_failures + 1
                     }
                 };
+
                 let cooldown = if is_low_on_space {
                     Duration::ZERO
                 } else {
@@ -96,6 +97,7 @@ impl Files {
                     },
                 );
             }
+
             let failures = retries
                 .values()
                 .map(|retry| retry.failures)
@@ -150,14 +152,14 @@ impl Files {
 
         loop {
             let store = Arc::clone(&self.store);
-            let room = DiskSpace {
+            let disk_space = DiskSpace {
                 free: self.disk.space().map_or(0, |space| space.free),
                 reserve: self.disk.reserve(),
             };
             match self
                 .budget
                 .run(Priority::Urgent, ACTIVITY, move || {
-                    Ok(store.collect_page(collection, room)?)
+                    Ok(store.collect_page(collection, disk_space)?)
                 })
                 .await?
             {

@@ -146,11 +146,11 @@ impl Download {
         self.last_read = Some(time::mono());
 
         if is_fast && !self.remaining.is_empty() {
-            self.read_ahead_permit = self.read_ahead_permit.take().or_else(|| {
-                Arc::clone(&self.files.read_limits.batches)
+            if self.read_ahead_permit.is_none() {
+                self.read_ahead_permit = Arc::clone(&self.files.read_limits.batches)
                     .try_acquire_owned()
-                    .ok()
-            });
+                    .ok();
+            }
             if self.read_ahead_permit.is_some() {
                 self.prefetch = Some(worker::spawn("file-read", self.read_local(count)?));
                 // Yield, or the spawned read would not start on this thread until all buffered
@@ -161,6 +161,7 @@ impl Download {
         Ok(())
     }
 
+    /// Returns a future that reads up to `count` of the next chunks from this node's disk.
     fn read_local(
         &self,
         count: usize,
@@ -221,17 +222,20 @@ impl Download {
         {
             found = Box::pin(self.read_from_snapshot(snapshot, &key)).await?;
         }
-        match found {
-            Some(chunk) => Ok(chunk),
-            None if self
-                .files
-                .read_row(&self.file)
-                .await?
-                .refers_to(self.version.upload) =>
-            {
-                Err(self.report_damage())
-            }
-            None => Err(NodeError::FileChanged),
+        if let Some(chunk) = found {
+            return Ok(chunk);
+        }
+
+        // A missing chunk is damage only if the row still refers to its upload.
+        if self
+            .files
+            .read_row(&self.file)
+            .await?
+            .refers_to(self.version.upload)
+        {
+            Err(self.report_damage())
+        } else {
+            Err(NodeError::FileChanged)
         }
     }
 
@@ -268,14 +272,14 @@ impl Download {
             return Err(self.report_damage());
         }
 
-        let wanted =
+        let requested =
             chunk.slice(offset_in_chunk(self.remaining.start)..offset_in_chunk(self.remaining.end));
-        self.remaining.start += wanted.len() as u64;
+        self.remaining.start += requested.len() as u64;
         self.files
             .health
             .read_bytes
-            .fetch_add(wanted.len() as u64, Ordering::Relaxed);
-        self.buffered.push_back(wanted);
+            .fetch_add(requested.len() as u64, Ordering::Relaxed);
+        self.buffered.push_back(requested);
         Ok(())
     }
 

@@ -37,7 +37,8 @@ pub(super) struct Health {
     damaged: Mutex<Vec<(FileRef, Version)>>,
 }
 
-/// Names the file by its digest, because keys must not reach logs and bundles.
+/// Describes the damage. It names the file by its digest, because keys must not reach logs and
+/// bundles.
 fn damage_message(file: &FileRef, version: &Version) -> String {
     let digest = codec::hex(version.sha256.split_at(6).0);
     format!(

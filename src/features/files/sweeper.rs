@@ -25,8 +25,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 const TICK: Duration = Duration::from_secs(2);
-const EXPIRE_EVERY_MS: u64 = 60_000;
-const ORPHAN_SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
+const SWEEP_INTERVAL_MS: u64 = 60_000;
+const ORPHAN_SEARCH_INTERVAL_MS: u64 = 24 * 3_600_000;
 /// The bytes that a scan reads before it pauses.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
@@ -40,7 +40,7 @@ const PENDING_DELETIONS_MAX: usize = 1024;
 
 /// State that carries over between sweeps, for each bucket and partition.
 #[derive(Default)]
-struct Progress {
+struct SweepProgress {
     /// The Merkle root at which the partition had no upload that could expire. It is skipped until
     /// the root changes.
     clean: BTreeMap<(BucketId, PartitionId), u64>,
@@ -49,7 +49,7 @@ struct Progress {
 }
 
 /// The position of a scan in one partition of a bucket.
-struct Scan {
+struct PartitionScan {
     partition: PartitionId,
     bucket: BucketId,
     priority: Priority,
@@ -70,7 +70,7 @@ impl Files {
         let mut control_changes = self.control.watch_index();
         let mut swept_ms = self.cluster.time_ms();
         let mut searched_ms = 0;
-        let mut progress = Progress::default();
+        let mut progress = SweepProgress::default();
         loop {
             while self.all_buckets().is_empty() {
                 self.health.clear_problems();
@@ -79,7 +79,7 @@ impl Files {
 
             tick::next(TICK).await;
             let now_ms = self.cluster.time_ms();
-            if now_ms.abs_diff(swept_ms) < EXPIRE_EVERY_MS
+            if now_ms.abs_diff(swept_ms) < SWEEP_INTERVAL_MS
                 || self.cluster.time().is_none()
                 || !self.cluster.is_serving()
             {
@@ -91,7 +91,7 @@ impl Files {
             if self.health.has_orphans.swap(false, Ordering::Relaxed) {
                 searched_ms = 0;
             }
-            if now_ms.abs_diff(searched_ms) >= ORPHAN_SEARCH_EVERY_MS {
+            if now_ms.abs_diff(searched_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
                 searched_ms = now_ms;
                 progress.clean.clear();
                 for bucket in self.all_buckets() {
@@ -119,7 +119,7 @@ impl Files {
     }
 
     /// Sweeps all partitions, continuing after failures. Returns the first error.
-    async fn sweep(self: &Arc<Self>, progress: &mut Progress) -> Result<(), NodeError> {
+    async fn sweep(self: &Arc<Self>, progress: &mut SweepProgress) -> Result<(), NodeError> {
         let buckets = self.all_buckets();
         progress
             .unsearched
@@ -175,7 +175,7 @@ impl Files {
         &self,
         bucket: &Arc<FileBucket>,
         partition: PartitionId,
-        progress: &mut Progress,
+        progress: &mut SweepProgress,
     ) -> Result<(), NodeError> {
         let bucket_partition = (bucket.rows, partition);
         let totals = self.store.summaries().bucket(partition, bucket.rows);
@@ -201,7 +201,7 @@ impl Files {
         };
 
         let mut is_clean = true;
-        let mut scan = Scan {
+        let mut scan = PartitionScan {
             partition,
             bucket: bucket.rows,
             priority,
@@ -248,7 +248,7 @@ impl Files {
             return Ok(());
         }
 
-        let mut scan = Scan {
+        let mut scan = PartitionScan {
             partition,
             bucket: bucket.chunks.id,
             priority: Priority::Routine,
@@ -283,13 +283,13 @@ impl Files {
     /// with that value, or `None` when the scan is complete.
     async fn next_page<T: Send + 'static>(
         &self,
-        scan: &mut Scan,
+        scan: &mut PartitionScan,
         select: impl Fn(&Object) -> Option<T> + Send + 'static,
     ) -> Result<Option<Vec<(Vec<u8>, T)>>, NodeError> {
         let Some(after) = scan.after.take() else {
             return Ok(None);
         };
-        let Scan {
+        let PartitionScan {
             partition, bucket, ..
         } = *scan;
         let store = Arc::clone(&self.store);
@@ -361,6 +361,7 @@ impl Files {
         }
     }
 
+    /// Deletes the chunks of an upload. Returns false if the deletion must be retried.
     async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
         let deleted = self
             .delete_chunks(file, extent.iter_chunks().collect())

@@ -31,7 +31,7 @@ use ringfort_runtime::worker;
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is
 /// far below `UPLOAD_STALL_TIMEOUT_MS`.
-const RENEW_EVERY: Duration = Duration::from_secs(120);
+const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Default)]
@@ -59,14 +59,14 @@ pub struct Upload {
     /// The running MD5, computed only if the client has supplied an MD5 to verify.
     md5: Option<Md5>,
     renewed: Instant,
-    phase: Phase,
+    phase: UploadPhase,
     /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds
     /// concurrent cleanups.
     permit: Option<WaitPermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum UploadPhase {
     Uncommitted,
     /// A commit was attempted. It may have taken effect, or may take effect later.
     InDoubt,
@@ -75,8 +75,8 @@ enum Phase {
 }
 
 impl Files {
-    /// Checks all that can be checked before the first byte, and enters the upload into the file's
-    /// row.
+    /// Makes all checks that are possible before the first byte arrives, and registers the upload
+    /// in the file's row.
     pub async fn begin_upload(
         self: &Arc<Self>,
         caller: &Caller,
@@ -113,7 +113,7 @@ impl Files {
             size: 0,
             digest: Running::default(),
             renewed: time::mono(),
-            phase: Phase::Uncommitted,
+            phase: UploadPhase::Uncommitted,
             permit,
         };
 
@@ -124,7 +124,7 @@ impl Files {
                 Ok(_) => Ok(upload),
                 Err(error) if is_outcome_unknown(&error) => Err(NodeError::NotSettled),
                 Err(error) => {
-                    upload.phase = Phase::Finished;
+                    upload.phase = UploadPhase::Finished;
                     drop(upload);
                     Err(error)
                 }
@@ -189,7 +189,9 @@ impl Upload {
             rest: Bytes::new(),
         }))
         .await?;
-        if let Some(size) = self.options.size.filter(|size| *size != self.size) {
+        if let Some(size) = self.options.size
+            && size != self.size
+        {
             return Err(NodeError::UploadBroken(format!(
                 "{} of {size} bytes arrived",
                 self.size
@@ -279,7 +281,7 @@ impl Upload {
             charged?;
         }
 
-        if self.renewed.elapsed() >= RENEW_EVERY {
+        if self.renewed.elapsed() >= RENEW_INTERVAL {
             self.renewed = time::mono();
             // Fail only if the upload was dropped. After any other error there is time for several
             // more renewals.
@@ -310,7 +312,7 @@ impl Upload {
             .as_ref()
             .map(|key| super::operation_name(key, &version.sha256));
         let mut retries = Retries::default();
-        self.phase = Phase::InDoubt;
+        self.phase = UploadPhase::InDoubt;
         let row = loop {
             match self.files.edit_once(&self.file, &commit, name).await {
                 Ok(row) => break row,
@@ -318,10 +320,10 @@ impl Upload {
             }
         };
 
-        // Otherwise an earlier try has stored the file, or it has been replaced already. `drop`
-        // cleans up after both.
+        // If another version is current, an earlier attempt has stored the file, or it has been
+        // replaced already. `drop` cleans up in both cases.
         if row.current.as_ref() == Some(version) {
-            self.phase = Phase::Finished;
+            self.phase = UploadPhase::Finished;
         }
         Ok(())
     }
@@ -329,7 +331,7 @@ impl Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if self.phase == Phase::Finished {
+        if self.phase == UploadPhase::Finished {
             return;
         }
         self.files
@@ -342,7 +344,7 @@ impl Drop for Upload {
             upload: self.id,
             chunks: chunk_count(self.size),
         };
-        let is_uncommitted = self.phase == Phase::Uncommitted;
+        let is_uncommitted = self.phase == UploadPhase::Uncommitted;
         let permit = self.permit.take();
 
         worker::spawn("file-abort", async move {

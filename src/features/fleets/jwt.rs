@@ -1,4 +1,4 @@
-//! Checks and makes the tokens of devices. `jsonwebtoken` reads and writes them; `ring` and
+//! Verifies and issues the tokens of devices. `jsonwebtoken` parses and encodes them; `ring` and
 //! `ed25519-dalek` do the cryptography.
 
 use std::sync::{Arc, Once};
@@ -23,8 +23,8 @@ use ringfort_proto::control::State;
 const AUDIENCE: &str = "ringfort";
 /// A factory's clock may be ahead by this much.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
-/// One message for an unknown fleet and a bad signature, so that it reveals no fleet names.
-const FOREIGN: &str = "no key of the fleet in `iss` has signed this token";
+/// An unknown fleet and a bad signature share this message, so that it reveals no fleet names.
+const UNKNOWN_SIGNER: &str = "no key of the fleet in `iss` has signed this token";
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
@@ -52,17 +52,19 @@ impl Audience {
             Self::One(name) => vec![name],
             Self::Several(names) => names,
         };
+        if names.iter().any(|name| name == AUDIENCE) {
+            return None;
+        }
+
         let site = |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
-        names
-            .iter()
-            .all(|name| name != AUDIENCE)
-            .then(|| names.iter().filter_map(site).collect())
+        Some(names.iter().filter_map(site).collect())
     }
 }
 
-/// The library's header does not know the name `Ed25519` (RFC 9864), so the header is read here.
+/// The header of a JWT. It replaces the library's type, which does not know the algorithm name
+/// `Ed25519` (RFC 9864).
 #[derive(Deserialize)]
-struct SentHeader {
+struct TokenHeader {
     alg: String,
     /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only known one is `b64`
     /// (RFC 7797), as true.
@@ -70,8 +72,8 @@ struct SentHeader {
     b64: Option<bool>,
 }
 
-impl SentHeader {
-    /// None for a token that is not understood.
+impl TokenHeader {
+    /// Returns the algorithm of a token, or `None` if its header is malformed or unsupported.
     fn algorithm_of(signed: &str) -> Option<Algorithm> {
         let (header, _claims) = signed.split_once('.')?;
         let Self { alg, crit, b64 } =
@@ -79,6 +81,7 @@ impl SentHeader {
         if b64 == Some(false) || crit.is_some_and(|crit| crit != ["b64"] || b64.is_none()) {
             return None;
         }
+
         match alg.as_str() {
             "EdDSA" | "Ed25519" => Some(Algorithm::EdDSA),
             "ES256" => Some(Algorithm::ES256),
@@ -87,7 +90,8 @@ impl SentHeader {
     }
 }
 
-/// The crate's own providers would bring a second library of ciphers, with RSA.
+/// Installs our cryptography in `jsonwebtoken`. Its own providers would link a second library of
+/// ciphers, including RSA.
 fn install_provider() {
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory,
@@ -96,12 +100,12 @@ fn install_provider() {
     };
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        let _only_this_installs_one = PROVIDER.install_default();
+        let _never_installed_elsewhere = PROVIDER.install_default();
     });
 }
 
 enum Verifier {
-    /// dalek checks in half the time of `ring`, and the updater links it anyway.
+    /// `ed25519-dalek` verifies in half the time of `ring`, and the updater links it anyway.
     Ed25519(ed25519_dalek::VerifyingKey),
     P256(UnparsedPublicKey<Vec<u8>>),
 }
@@ -148,13 +152,13 @@ impl JwtVerifier for Verifier {
     }
 }
 
-enum Pair {
+enum SigningKey {
     Ed25519(Ed25519KeyPair),
     P256(EcdsaKeyPair),
 }
 
-impl Pair {
-    fn of(pkcs8: &[u8]) -> Option<Self> {
+impl SigningKey {
+    fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
         let p256 = || {
             EcdsaKeyPair::from_pkcs8(
                 &ECDSA_P256_SHA256_FIXED_SIGNING,
@@ -176,11 +180,11 @@ fn signer_factory(
     key: &EncodingKey,
 ) -> jsonwebtoken::errors::Result<Box<dyn JwtSigner>> {
     Ok(Box::new(
-        Pair::of(key.as_bytes()).ok_or(ErrorKind::InvalidKeyFormat)?,
+        SigningKey::from_pkcs8(key.as_bytes()).ok_or(ErrorKind::InvalidKeyFormat)?,
     ))
 }
 
-impl signature::Signer<Vec<u8>> for Pair {
+impl signature::Signer<Vec<u8>> for SigningKey {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
         let signed = match self {
             Self::Ed25519(pair) => pair.sign(message),
@@ -192,7 +196,7 @@ impl signature::Signer<Vec<u8>> for Pair {
     }
 }
 
-impl JwtSigner for Pair {
+impl JwtSigner for SigningKey {
     fn algorithm(&self) -> Algorithm {
         match self {
             Self::Ed25519(_) => Algorithm::EdDSA,
@@ -211,18 +215,19 @@ pub struct Factory {
 }
 
 impl Factory {
-    /// The error message never quotes the key.
+    /// Parses a private key in PEM format. The error message never quotes the key.
     pub fn new(private_pem: &[u8]) -> Result<Self, String> {
         install_provider();
         let der = keys::read_private(private_pem)?;
         let der = der.secret_pkcs8_der();
-        let pair = Pair::of(der).ok_or("this key is neither Ed25519 nor P-256")?;
+        let pair = SigningKey::from_pkcs8(der).ok_or("this key is neither Ed25519 nor P-256")?;
+
         let (key, public) = match &pair {
-            Pair::Ed25519(pair) => (
+            SigningKey::Ed25519(pair) => (
                 EncodingKey::from_ed_der(der),
                 PublicKey::Ed25519(pair.public_key().as_ref().to_vec()),
             ),
-            Pair::P256(pair) => (
+            SigningKey::P256(pair) => (
                 EncodingKey::from_ec_der(der),
                 PublicKey::P256(pair.public_key().as_ref().to_vec()),
             ),
@@ -235,7 +240,7 @@ impl Factory {
         })
     }
 
-    /// Fails if the id is invalid.
+    /// Issues a token for a device. Fails if the id is invalid.
     pub fn token(&self, fleet: &str, id: &str, expires_ms: Option<u64>) -> Result<String, String> {
         self.token_with_claims(fleet, id, expires_ms, &Map::new())
     }
@@ -279,37 +284,38 @@ impl Factory {
     }
 }
 
-/// The fleet that a token claims to be of, unchecked.
+/// Returns the fleet that a token names as its issuer, without verifying the token.
 pub fn issuer(token: &str) -> Option<String> {
     jsonwebtoken::dangerous::insecure_decode_claims(token)
         .ok()
         .map(|claims: Claims| claims.iss)
 }
 
-/// Checks the signature and the form. The caller checks the times and the block list, on every
-/// request.
+/// Verifies a token's signature and format. The caller must check its times and the block list on
+/// every request.
 pub fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();
-    let unread = "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
-    let (signed, signature) = token.rsplit_once('.').ok_or(unread)?;
-    let algorithm = SentHeader::algorithm_of(signed).ok_or(unread)?;
+    let malformed = "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
+    let (signed, signature) = token.rsplit_once('.').ok_or(malformed)?;
+    let algorithm = TokenHeader::algorithm_of(signed).ok_or(malformed)?;
     let Claims {
         iss,
         sub,
         exp,
         nbf,
         aud,
-    } = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| unread)?;
+    } = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| malformed)?;
+
     let definition = Arc::clone(
         state
             .sections
             .fleets
             .get(&iss)
-            .ok_or(FOREIGN)?
+            .ok_or(UNKNOWN_SIGNER)?
             .definition
             .arc(),
     );
-    let has_signed = |key: &PublicKey| {
+    let is_signer = |key: &PublicKey| {
         // The key decides the algorithm, never the token.
         let key = match key {
             PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => {
@@ -325,7 +331,12 @@ pub fn verify(token: &str, state: &State) -> Result<Device, String> {
             Ok(true)
         )
     };
-    let key = definition.keys.iter().position(has_signed).ok_or(FOREIGN)?;
+    let key = definition
+        .keys
+        .iter()
+        .position(is_signer)
+        .ok_or(UNKNOWN_SIGNER)?;
+
     let sites = aud.and_then(Audience::sites);
     if sites.as_ref().is_some_and(Vec::is_empty) {
         return Err(format!(
@@ -333,6 +344,7 @@ pub fn verify(token: &str, state: &State) -> Result<Device, String> {
         ));
     }
     fleet::check_id(&sub)?;
+
     let not_before_ms = nbf
         .as_ref()
         .map_or(0, millis)

@@ -1,5 +1,5 @@
-//! The keys of a fleet as PEM text: Ed25519 and P-256, in the forms that OpenSSL and JWT libraries
-//! write.
+//! Reads and writes the keys of a fleet as PEM text: Ed25519 and P-256, in the forms that OpenSSL
+//! and JWT libraries write.
 
 use std::io;
 
@@ -10,16 +10,18 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{codec, rng};
 use ringfort_proto::access::fleet::PublicKey;
 
-/// DER has one encoding, so each kind of key has a fixed head (RFC 8410 §4 and §7, RFC 5480 §2).
+/// DER is canonical, so each kind of key starts with a fixed prefix (RFC 8410 §4 and §7, RFC 5480
+/// §2).
 const ED25519_PUBLIC: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 const P256_PUBLIC: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
-/// Version 1 of PKCS #8. `ring` would write version 2, which OpenSSL 3.0 does not read.
+/// The prefix of a private key in version 1 of PKCS #8. `ring` would write version 2, which OpenSSL
+/// 3.0 cannot read.
 const ED25519_PRIVATE: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// PEM is ASCII. This drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts
-/// around lines.
-fn ascii(text: &[u8]) -> String {
+/// Drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts around lines. This
+/// loses nothing, because PEM is ASCII.
+fn clean_pem(text: &[u8]) -> String {
     let text: String = text
         .iter()
         .filter(|byte| (1..0x80).contains(*byte))
@@ -28,7 +30,7 @@ fn ascii(text: &[u8]) -> String {
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
+fn encode_pem(label: &str, der: &[u8]) -> String {
     let base64 = codec::base64(der);
     let lines: Vec<_> = base64
         .as_bytes()
@@ -43,11 +45,12 @@ fn pem(label: &str, der: &[u8]) -> String {
 
 /// Parses all keys in a text. The error message never quotes the text.
 pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
-    let text = ascii(text);
+    let text = clean_pem(text);
     if text.contains("PRIVATE KEY") {
         return Err("this is a private key, which stays in the factory; give its public key, as `openssl pkey -pubout` prints it".to_owned());
     }
-    let one = |der: SubjectPublicKeyInfoDer<'_>| match (
+
+    let parse_key = |der: SubjectPublicKeyInfoDer<'_>| match (
         der.strip_prefix(ED25519_PUBLIC),
         der.strip_prefix(P256_PUBLIC),
     ) {
@@ -57,27 +60,30 @@ pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
             "this key is neither Ed25519 nor P-256; `ringfort fleet keygen` makes one".to_owned(),
         ),
     };
-    let none = || {
+    let not_pem = || {
         "this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----".to_owned()
     };
-    let all = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
-        .map(|der| one(der.map_err(|_broken| none())?));
-    Some(all.collect::<Result<Vec<_>, _>>()?)
-        .filter(|keys| !keys.is_empty())
-        .ok_or_else(none)
+
+    let parsed = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
+        .map(|der| parse_key(der.map_err(|_broken| not_pem())?));
+    let keys = parsed.collect::<Result<Vec<_>, _>>()?;
+    if keys.is_empty() {
+        return Err(not_pem());
+    }
+    Ok(keys)
 }
 
 pub fn write_public(key: &PublicKey) -> String {
-    let (head, key) = match key {
+    let (prefix, key) = match key {
         PublicKey::Ed25519(key) => (ED25519_PUBLIC, key),
         PublicKey::P256(point) => (P256_PUBLIC, point),
     };
-    pem("PUBLIC KEY", &[head, key].concat())
+    encode_pem("PUBLIC KEY", &[prefix, key].concat())
 }
 
-/// The key in PKCS #8.
+/// Parses a private key in unencrypted PKCS #8.
 pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, String> {
-    let text = ascii(text);
+    let text = clean_pem(text);
     PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_other| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
             "this key has a password or an older form; convert it with `openssl pkey -in FILE`"
@@ -89,9 +95,9 @@ pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, S
     })
 }
 
-/// A new private Ed25519 key.
+/// Generates a private Ed25519 key as PEM text.
 pub fn generate() -> io::Result<Redacted<String>> {
-    Ok(Redacted::new(pem(
+    Ok(Redacted::new(encode_pem(
         "PRIVATE KEY",
         &[ED25519_PRIVATE, &rng::array::<32>()?].concat(),
     )))

@@ -33,7 +33,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
-use table::{Contact, DEVICES_MAX, Refusal, Sample, Table};
+use table::{Contact, ContactTable, DEVICES_MAX, Refusal, Sample};
 
 /// The most ids that one search returns.
 pub const FOUND_MAX: usize = 500;
@@ -41,8 +41,8 @@ pub const FOUND_MAX: usize = 500;
 const ROWS_PER_LOCK: usize = 1024;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
-/// A large table is saved less often, so that the cost does not grow with it: a million devices
-/// about once an hour.
+/// A large table is saved less often, so that the cost per second stays constant. A million devices
+/// are saved about once an hour.
 const SAVED_ROWS_PER_S: u64 = 300;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -51,9 +51,9 @@ pub struct LastSeen {
     control: Arc<Control>,
     stopping: Stopping,
     path: PathBuf,
-    /// Locked before `table`.
+    /// To avoid a deadlock, this lock is always taken before that of `table`.
     removals: Mutex<Removals>,
-    table: Mutex<Table>,
+    table: Mutex<ContactTable>,
     has_changed: AtomicBool,
     /// The saves that have failed since the last successful one.
     failed_saves: AtomicU32,
@@ -63,10 +63,10 @@ pub struct LastSeen {
 pub struct DeviceCounts {
     /// Devices that have made a request with their own token.
     pub known: u64,
-    /// Those that have done so in the last 15 minutes, and were neither blocked nor refused for
-    /// their token.
+    /// Devices that have made a request in the last 15 minutes, and were neither blocked nor
+    /// refused for their token.
     pub active: u64,
-    /// False beyond 1,024 devices, whose counts are estimated from a sample.
+    /// Whether the counts are exact. Beyond 1,024 devices they are estimated from a sample.
     pub is_exact: bool,
     /// Whether a machine has reached its limit of two million devices, and lists no new ones.
     pub is_full: bool,
@@ -114,17 +114,18 @@ impl LastSeen {
     }
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
-        (self.failed_saves.load(Ordering::Relaxed) >= 2).then(|| {
-            let cause =
-                "The last contacts of devices cannot be saved, so a restart would lose them."
-                    .to_owned();
-            Finding::new(
-                Code::LogDropped,
-                me,
-                cause,
-                "Check the disk. The machine's log has the error.",
-            )
-        })
+        if self.failed_saves.load(Ordering::Relaxed) < 2 {
+            return None;
+        }
+
+        let cause = "The last contacts of devices cannot be saved, so a restart would lose them."
+            .to_owned();
+        Some(Finding::new(
+            Code::LogDropped,
+            me,
+            cause,
+            "Check the disk. The machine's log has the error.",
+        ))
     }
 
     /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact
@@ -133,11 +134,11 @@ impl LastSeen {
         self: &Arc<Self>,
         search: &DeviceSearch,
     ) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
-        let own = self.find_locally(search.clone()).await?;
+        let local_ids = self.find_locally(search.clone()).await?;
         let request = Question::Devices(DevicesRequest::Find(search.clone()));
         let (found, unanswered) = self
             .cluster
-            .ask_all(request, SEARCH_TIMEOUT, async { own })
+            .ask_all(request, SEARCH_TIMEOUT, async { local_ids })
             .await;
         Ok((
             BTreeSet::from_iter(found.concat())
@@ -148,6 +149,7 @@ impl LastSeen {
         ))
     }
 
+    /// Returns the latest contact that any node has of each id, and the nodes that did not respond.
     pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
         let request = Question::Devices(DevicesRequest::Lookup(ids.to_vec()));
         let (found, unanswered) = self
@@ -172,6 +174,7 @@ impl LastSeen {
         (merged, unanswered)
     }
 
+    /// Counts the devices of one fleet, or of all fleets, across all nodes.
     pub async fn count(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
         if self.fleets(fleet).is_empty() {
             return DeviceCounts {
@@ -330,24 +333,24 @@ impl LastSeen {
         )
     }
 
-    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so an
-    /// error stops nothing.
+    /// Loads the table, and then saves it periodically until the node stops. Errors are only
+    /// logged, because the table only serves diagnosis.
     pub async fn run(self: Arc<Self>) {
         self.run_blocking("loading the device contacts", Self::load)
             .await;
 
-        let mut aged = time::mono();
+        let mut aged_at = time::mono();
         while !self.stopping.has_begun() {
             let interval =
                 SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
                 () = self.stopping.begun() => {}
-                () = self.fleet_removed() => {}
+                () = self.wait_for_fleet_removal() => {}
             }
 
-            if aged.elapsed() >= DAY {
-                aged += DAY;
+            if aged_at.elapsed() >= DAY {
+                aged_at += DAY;
                 self.run_blocking("ageing the device contacts", Self::age)
                     .await;
             }
@@ -361,11 +364,11 @@ impl LastSeen {
 
     /// Waits until a fleet is removed. A state that has not caught up after a start only lacks
     /// fleets, and removes none.
-    async fn fleet_removed(&self) {
+    async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
             let before = self.fleets(None);
-            let _sender_lives = control_changes.changed().await;
+            let _never_closed = control_changes.changed().await;
             if before
                 .iter()
                 .any(|fleet| self.fleets(Some(fleet)).is_empty())
@@ -454,17 +457,23 @@ impl LastSeen {
         Ok(())
     }
 
+    /// Adds a day to the idle time of every device.
     fn age(&self) -> io::Result<()> {
         self.visit_pages(&mut |(fleet, rows)| {
             let mut table = self.table.lock();
-            rows.iter().for_each(|(id, _)| table.age(fleet, id));
+            for (id, _) in rows {
+                table.age(fleet, id);
+            }
             self.has_changed.store(true, Ordering::Relaxed);
             Ok(())
         })
     }
 
     /// Visits copies of all rows without holding the lock, and drops those of removed fleets.
-    fn visit_pages(&self, visit: &mut dyn FnMut(&file::Page) -> io::Result<()>) -> io::Result<()> {
+    fn visit_pages(
+        &self,
+        visit: &mut dyn FnMut(&file::ContactPage) -> io::Result<()>,
+    ) -> io::Result<()> {
         let fleets = self.table.lock().fleets();
         for fleet in fleets {
             if self.fleets(Some(&fleet)).is_empty() {

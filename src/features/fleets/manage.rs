@@ -18,15 +18,15 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// Keys shown for each part of a device. Listing the bucket shows all.
-const KEYS_SHOWN: usize = 20;
+/// The most keys that a device's view shows for each pattern. Listing the bucket shows all.
+const KEYS_PER_PATTERN_MAX: usize = 20;
 
-/// A definition in JSON.
+/// The definition of a fleet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "PutFleetRequest", extend("required" = ["keys"]))]
 pub struct Document {
-    /// PEM text.
+    /// The public keys, as PEM text, that verify the tokens of the fleet's devices.
     #[schemars(length(max = 8))]
     pub keys: Vec<String>,
     #[schemars(length(max = 16))]
@@ -35,8 +35,8 @@ pub struct Document {
     pub write: Vec<String>,
     #[schemars(range(min = 1))]
     pub rate: Option<u32>,
-    /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its
-    /// volume.
+    /// The bytes that a device may write in an hour, or 0 for no limit. If this is omitted, the
+    /// fleet keeps its current limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<u64>,
 }
@@ -76,12 +76,12 @@ pub struct PatternView {
     pub read: bool,
     pub write: bool,
     pub keys: Vec<KeyView>,
-    /// The keys are those of files.
+    /// Whether the keys belong to a file bucket.
     #[serde(default)]
     pub has_files: bool,
     pub more: bool,
     pub present: Vec<Present>,
-    /// Why its keys could not be listed.
+    /// Why the keys could not be listed.
     pub error: Option<String>,
 }
 
@@ -103,30 +103,30 @@ pub struct SavedFleet {
 }
 
 impl Document {
-    fn of(it: &Definition) -> Self {
+    fn of(definition: &Definition) -> Self {
         let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
         Self {
-            keys: it.keys.iter().map(keys::write_public).collect(),
-            read: texts(&it.read),
-            write: texts(&it.write),
-            rate: Some(it.rate),
+            keys: definition.keys.iter().map(keys::write_public).collect(),
+            read: texts(&definition.read),
+            write: texts(&definition.write),
+            rate: Some(definition.rate),
             volume: None,
         }
     }
 
     pub fn parse(&self) -> Result<Definition, NodeError> {
-        let invalid = |field: &str, why: String| invalid_field(field, why);
+        let invalid = |field: &str, reason: String| invalid_field(field, reason);
         let patterns = |field: &str, texts: &[String]| {
             texts
                 .iter()
-                .map(|text| Pattern::parse(text).map_err(|why| invalid(field, why)))
+                .map(|text| Pattern::parse(text).map_err(|reason| invalid(field, reason)))
                 .collect::<Result<_, _>>()
         };
-        let keys = self
-            .keys
-            .iter()
-            .map(|text| keys::read_public(text.as_bytes()).map_err(|why| invalid("keys", why)));
+        let keys = self.keys.iter().map(|text| {
+            keys::read_public(text.as_bytes()).map_err(|reason| invalid("keys", reason))
+        });
         let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
+
         Ok(Definition {
             keys,
             read: patterns("read", &self.read)?,
@@ -187,14 +187,14 @@ impl Fleets {
             .collect()
     }
 
-    /// Catches up first, because another machine may have just changed the fleet.
-    async fn current(&self, name: &str) -> Result<Fleet, NodeError> {
+    /// Returns a fleet after catching up, because another node may have just changed it.
+    async fn latest_fleet(&self, name: &str) -> Result<Fleet, NodeError> {
         self.control.catch_up_if_possible().await;
         Ok(self.control.state().fleet(name)?.clone())
     }
 
     pub async fn view(&self, name: &str) -> Result<FleetView, NodeError> {
-        let fleet = self.current(name).await?;
+        let fleet = self.latest_fleet(name).await?;
         Ok(FleetView::of(&self.control.state(), name, &fleet))
     }
 
@@ -210,14 +210,15 @@ impl Fleets {
                 .because("keys: a fleet needs a public key; `ringfort fleet keygen` makes one")
                 .into());
         }
+
         let definition = document.parse()?;
         definition
             .check()
-            .map_err(|why| Reason::Invalid.because(why))?;
-        document
-            .volume
-            .map_or(Ok(()), fleet::check_volume)
-            .map_err(|why| Reason::Invalid.because(why))?;
+            .map_err(|reason| Reason::Invalid.because(reason))?;
+        if let Some(volume) = document.volume {
+            fleet::check_volume(volume).map_err(|reason| Reason::Invalid.because(reason))?;
+        }
+
         let put = FleetCommand::Put {
             name: name.to_owned(),
             definition,
@@ -230,7 +231,7 @@ impl Fleets {
     }
 
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        self.current(name).await?;
+        self.latest_fleet(name).await?;
         self.control
             .submit(
                 caller,
@@ -242,7 +243,8 @@ impl Fleets {
             .map(drop)
     }
 
-    /// Changes all of the ids or none. Fails if one is invalid or the list is full.
+    /// Blocks or unblocks all of the ids, or none. Fails if an id is invalid or the block list is
+    /// full.
     pub async fn set_blocked(
         &self,
         caller: &Caller,
@@ -250,7 +252,7 @@ impl Fleets {
         ids: Vec<String>,
         is_blocked: bool,
     ) -> Result<(), NodeError> {
-        self.current(name).await?;
+        self.latest_fleet(name).await?;
         let name = name.to_owned();
         let command = if is_blocked {
             FleetCommand::Block { name, ids }
@@ -270,7 +272,7 @@ impl Fleets {
         after: &str,
         limit: usize,
     ) -> Result<(Vec<String>, bool), NodeError> {
-        let fleet = self.current(name).await?;
+        let fleet = self.latest_fleet(name).await?;
         let mut ids = fleet
             .blocked
             .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
@@ -280,25 +282,29 @@ impl Fleets {
         ))
     }
 
-    /// Any valid id is a device, because a device needs no registration.
+    /// Shows what the cluster stores for a device. Any valid id is accepted, because devices are
+    /// not registered.
     pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
         let Fleet {
             definition,
             blocked,
-        } = self.current(name).await?;
-        fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
+        } = self.latest_fleet(name).await?;
+        fleet::check_id(id).map_err(|reason| Reason::Invalid.because(reason))?;
+
         let mut parts = Vec::new();
-        let is_first = |(place, pattern): &(usize, &Pattern)| {
-            definition.patterns().position(|it| it == *pattern) == Some(*place)
+        // A pattern that grants both reading and writing occurs twice, but is shown once.
+        let is_first = |(index, pattern): &(usize, &Pattern)| {
+            definition.patterns().position(|it| it == *pattern) == Some(*index)
         };
-        let own: Vec<&Pattern> = definition
+        let device_patterns: Vec<&Pattern> = definition
             .patterns()
             .enumerate()
             .filter(is_first)
             .map(|(_, it)| it)
             .filter(|it| it.has_id())
             .collect();
-        for pattern in own {
+
+        for pattern in device_patterns {
             let area = pattern.area(id);
             let read = definition.read.contains(pattern);
             let write = definition.write.contains(pattern);
@@ -310,12 +316,13 @@ impl Fleets {
                 write,
                 ..PatternView::default()
             };
-            part.error = Box::pin(self.fill(&mut part))
+            part.error = Box::pin(self.fill_pattern_view(&mut part))
                 .await
                 .err()
                 .map(|error| error.to_string());
             parts.push(part);
         }
+
         Ok(DeviceView {
             fleet: name.to_owned(),
             id: id.to_owned(),
@@ -324,7 +331,8 @@ impl Fleets {
         })
     }
 
-    async fn fill(&self, part: &mut PatternView) -> Result<(), NodeError> {
+    /// Adds the keys and the present ids that a pattern covers to its view.
+    async fn fill_pattern_view(&self, part: &mut PatternView) -> Result<(), NodeError> {
         let PatternView {
             ref bucket,
             ref prefix,
@@ -341,27 +349,38 @@ impl Fleets {
             size,
             written: time::rfc3339(at_ms),
         };
+
         let files = self.files.bucket(bucket).await.ok();
         part.has_files = files.is_some();
         part.keys = match files {
             Some(files) => {
-                let listed = self.files.list(&files, range, KEYS_SHOWN + 1).await?.files;
+                let listed = self
+                    .files
+                    .list(&files, range, KEYS_PER_PATTERN_MAX + 1)
+                    .await?
+                    .files;
                 listed
                     .iter()
                     .map(|(file, version)| view(file.key().as_bytes(), version.size, version.at_ms))
                     .collect()
             }
             None => {
-                let listed = self.keys.list(bucket, range, KEYS_SHOWN + 1).await?.keys;
+                let listed = self
+                    .keys
+                    .list(bucket, range, KEYS_PER_PATTERN_MAX + 1)
+                    .await?
+                    .keys;
                 listed
                     .iter()
                     .map(|it| view(&it.key, it.size, it.at_ms))
                     .collect()
             }
         };
+
         part.keys.retain(|it| !is_one_key || it.key == *prefix);
-        part.more = part.keys.len() > KEYS_SHOWN;
-        part.keys.truncate(KEYS_SHOWN);
+        part.more = part.keys.len() > KEYS_PER_PATTERN_MAX;
+        part.keys.truncate(KEYS_PER_PATTERN_MAX);
+
         part.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
             (false, _) => Vec::new(),
             (true, true) => self
@@ -372,7 +391,7 @@ impl Fleets {
                 .collect(),
             (true, false) => {
                 self.presence
-                    .list(bucket, prefix, "", KEYS_SHOWN)
+                    .list(bucket, prefix, "", KEYS_PER_PATTERN_MAX)
                     .await?
                     .ids
             }
@@ -408,7 +427,7 @@ pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
             },
         )| {
             let mut ids = blocked.iter();
-            // A restore takes a missing `volume` for no limit.
+            // A restore treats a missing `volume` as no limit.
             let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
             (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
                 name: name.clone(),
@@ -437,18 +456,20 @@ fn plan_restore(
         else {
             continue;
         };
+
         let bytes_per_hour = definition.volume.unwrap_or(0);
         let definition = definition.parse()?;
-        let known = state
+        let existing = state
             .fleet(name)
             .ok()
-            .filter(|known| !known.definition.keys.is_empty());
+            .filter(|existing| !existing.definition.keys.is_empty());
         let put = |definition| FleetCommand::Put {
             name: name.clone(),
             definition,
         };
+
         // The keys come last, so that a blocked device is never admitted.
-        if known.is_none() {
+        if existing.is_none() {
             commands.push(put(Definition {
                 keys: Vec::new(),
                 ..definition.clone()
@@ -462,18 +483,20 @@ fn plan_restore(
             name: name.clone(),
             ids: line.blocked.clone(),
         }));
-        match known {
+
+        match existing {
             None => commands.push(put(definition)),
-            Some(known) => {
-                kept.extend((*known.definition != definition).then(|| format!("fleet {name}")))
+            Some(existing) if *existing.definition != definition => {
+                kept.push(format!("fleet {name}"))
             }
+            Some(_) => {}
         }
     }
     Ok((commands, kept))
 }
 
-/// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are
-/// here.
+/// Tries a restore on a copy of the state, because the fleets of a backup may conflict with
+/// existing ones.
 pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
     let mut copy = state.clone();
     for command in plan_restore(state, saved)?.0 {

@@ -1,5 +1,5 @@
-//! Finds keys by an index. Each round asks a read quorum of every partition for candidates, and
-//! then reads those.
+//! Finds keys by an index. Each round requests candidates from a read quorum of every partition,
+//! and then reads each candidate to check that it still matches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use ringfort_kv::list::{Found, Listed};
 use ringfort_runtime::cluster::view::{Lane, View, rule};
 use ringfort_runtime::error::NodeError;
 
-/// Candidates that are read at a time.
-const AT_ONCE: usize = 32;
-/// A small index is built within this time, so a query waits for it.
-const BUILD_WAIT: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(50);
-/// A page that is not full by then ends early.
-const PAGE_TIME: Duration = Duration::from_secs(3);
+/// The most candidates that are read concurrently.
+const CONCURRENT_READS_MAX: usize = 32;
+/// How long a query waits for an index that is being built. This is enough for a small index.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(2);
+const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A page that is not full after this time ends early.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub struct Query {
@@ -64,6 +64,7 @@ impl Query {
                 })
                 .transpose()
         };
+
         if self.starts.is_some() && of_type != Type::Text {
             let reason = format!(
                 "index `{}` holds numbers; use `from` and `before`",
@@ -74,6 +75,7 @@ impl Query {
                 reason,
             });
         }
+
         Ok(Selection {
             equals: value("equals", &self.equals)?,
             starts: value("starts", &self.starts)?,
@@ -84,7 +86,8 @@ impl Query {
     }
 }
 
-struct Run<'r> {
+/// The state of a query while it collects one page.
+struct QueryRun<'r> {
     indexes: &'r Indexes,
     query: &'r Query,
     selection: Selection,
@@ -92,32 +95,37 @@ struct Run<'r> {
     search: Search,
     began: SteadyTime,
     /// The partitions that each owner could not serve.
-    without: BTreeMap<NodeId, Partitions>,
+    unserved: BTreeMap<NodeId, Partitions>,
+    /// Whether an owner has reported that it is still building the index.
     is_building: bool,
 }
 
 impl Indexes {
-    /// A page of the keys whose field matches, in the order of their values. It fails instead of
-    /// leaving keys out.
+    /// Returns a page of the keys whose field matches, in the order of their values. Fails instead
+    /// of leaving keys out.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<Found, NodeError> {
         // The index of `device.model` is called `device_model` by default.
-        let of_field = ringfort_proto::control::schemas::name_for(&query.index);
+        let default_name = ringfort_proto::control::schemas::name_for(&query.index);
         let (bucket, definition) = match self.find(bucket, &query.index).await {
-            Err(missing @ NodeError::NotFound { .. }) if of_field != query.index => self
-                .find(bucket, &of_field)
+            Err(missing @ NodeError::NotFound { .. }) if default_name != query.index => self
+                .find(bucket, &default_name)
                 .await
                 .map_err(|_also_missing| missing)?,
             found => found?,
         };
+
         let selection = query.selection(definition.of_type)?;
         let mut span = selection.span(if query.reverse {
             Way::Back
         } else {
             Way::Forward
         });
-        query.after.iter().for_each(|after| span.pass(after));
-        // One extra row shows whether there is another page.
+        if let Some(after) = &query.after {
+            span.pass(after);
+        }
+
         let prefix = Blob(query.prefix.clone().into());
+        // One extra row shows whether there is another page.
         let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
         let search = Search {
             index: Index::new(bucket.id, &definition),
@@ -126,17 +134,19 @@ impl Indexes {
             span,
             limit,
         };
-        let _turn = self.permits.wait_for_list_permit().await?;
-        let run = Run {
+
+        let _permit = self.permits.wait_for_list_permit().await?;
+        let run = QueryRun {
             indexes: self,
             query,
             selection,
             search,
             began: SteadyTime::now(),
-            without: BTreeMap::new(),
+            unserved: BTreeMap::new(),
             is_building: false,
         };
         let found = Box::pin(run.page()).await;
+
         self.queries.fetch_add(1, Ordering::Relaxed);
         self.failed_queries
             .fetch_add(found.is_err().into(), Ordering::Relaxed);
@@ -144,7 +154,7 @@ impl Indexes {
     }
 }
 
-impl Run<'_> {
+impl QueryRun<'_> {
     fn left_ms(&self) -> u64 {
         time::millis((self.began + OPERATION_BUDGET).remaining())
     }
@@ -153,37 +163,42 @@ impl Run<'_> {
         // The cursor is always a candidate. Any other position could reveal keys outside a limited
         // token's prefix.
         let mut found = Found::new(self.query.limit, self.query.with_values);
-        let mut passed = None;
+        let mut last_position = None;
         loop {
             let Candidates { positions, reached } = self.candidates().await?;
-            let at_once = AT_ONCE.min(self.query.limit + 1);
+            let concurrency = CONCURRENT_READS_MAX.min(self.query.limit + 1);
             let mut hits = stream::iter(positions)
                 .map(|position| self.read(position))
-                .buffered(at_once);
+                .buffered(concurrency);
             while let Some((position, hit)) = hits.try_next().await? {
                 let is_full = hit.is_some_and(|(listed, object)| !found.push(listed, object));
-                if is_full || passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
+                if is_full
+                    || last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX
+                {
                     found.next = if is_full {
-                        passed
+                        last_position
                     } else {
                         Some(position.0.to_vec())
                     };
                     return Ok(found);
                 }
-                passed = Some(position.0.to_vec());
+                last_position = Some(position.0.to_vec());
             }
             drop(hits);
+
             let Some(reached) = reached else {
                 return Ok(found);
             };
-            if passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
-                found.next = passed;
+            if last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX {
+                found.next = last_position;
                 return Ok(found);
             }
             self.search.span.pass(&reached.0);
         }
     }
 
+    /// Reads the candidate at an index position. Returns that position, with the key and its object
+    /// if it still matches the query.
     async fn read(
         &self,
         position: Blob,
@@ -193,19 +208,20 @@ impl Run<'_> {
         let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
         let index_key = IndexKey::new(index.bucket, &key);
+
         let object = keys.read_key(&index_key, None).await?;
-        let Some(mut object) = object.filter(|object| {
-            self.selection
-                .is_hit(index, &position.0, object, span.way, wall_ms)
-        }) else {
+        let Some(mut object) = object else {
             return Ok((position, None));
         };
-        if let Some((names, strong)) = self
-            .indexes
-            .control
-            .state()
-            .strong_fields(index.bucket)
-            .filter(|_| self.query.with_values)
+        if !self
+            .selection
+            .is_hit(index, &position.0, &object, span.way, wall_ms)
+        {
+            return Ok((position, None));
+        }
+
+        if let Some((names, strong)) = self.indexes.control.state().strong_fields(index.bucket)
+            && self.query.with_values
         {
             let strong = keys.read_key(&IndexKey::new(strong.id, &key), None).await?;
             object = Arc::new(map::joined(
@@ -215,92 +231,100 @@ impl Run<'_> {
                 wall_ms,
             ));
         }
+
         let (size, at_ms) = object.size_and_time(wall_ms);
-        Ok((
-            position,
-            Some((
-                Listed {
-                    key: key.as_bytes().to_vec(),
-                    size,
-                    at_ms,
-                },
-                object,
-            )),
-        ))
+        let listed = Listed {
+            key: key.as_bytes().to_vec(),
+            size,
+            at_ms,
+        };
+        Ok((position, Some((listed, object))))
     }
 
-    /// Asks other owners if one fails, and starts over if the layout has changed.
+    /// Collects the next candidates from a read quorum of every partition. Tries other owners if
+    /// one fails, and starts over if the layout has changed.
     async fn candidates(&mut self) -> Result<Candidates, NodeError> {
         while self.left_ms() > 0 {
             let view = self.indexes.control.view();
             let bucket = self.search.index.bucket;
-            let known = view.bucket(bucket).ok_or(NodeError::BucketGone)?;
+            let bucket_state = view.bucket(bucket).ok_or(NodeError::BucketGone)?;
             let rules: Vec<_> = view
                 .state
                 .layout
                 .assignments()
-                .map(|(partition, it)| (partition, rule(it.reads(known.numbers))))
+                .map(|(partition, assignment)| {
+                    (partition, rule(assignment.reads(bucket_state.numbers)))
+                })
                 .collect();
-            let plan = match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.without)
-            {
-                Ok(plan) => plan,
-                Err(TooFew { there, need }) if !self.is_building => {
-                    let is_alone = view.state.layout.nodes.len() == 1;
-                    let gap = self
-                        .indexes
-                        .store
-                        .gaps()
-                        .all()
-                        .into_iter()
-                        .find_map(|gap| gap.in_bucket(bucket));
-                    return Err(match gap.filter(|_| is_alone) {
-                        Some(gap) => NodeError::Corrupt {
-                            detail: format!("partition {} has lost keys", gap.partition()),
-                        },
-                        None => NodeError::TooFewOwners {
-                            answered: there,
-                            need,
-                        },
-                    });
-                }
-                Err(_) if SteadyTime::now() >= self.began + BUILD_WAIT => {
-                    return Err(NodeError::IndexBuilding(self.query.index.clone()));
-                }
-                Err(_) => {
-                    (self.without, self.is_building) = (BTreeMap::new(), false);
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
-                }
-            };
-            let answers = join_all(
+
+            let plan =
+                match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.unserved) {
+                    Ok(plan) => plan,
+                    Err(TooFew {
+                        there: available,
+                        need,
+                    }) if !self.is_building => {
+                        let is_single_node = view.state.layout.nodes.len() == 1;
+                        let gap = self
+                            .indexes
+                            .store
+                            .gaps()
+                            .all()
+                            .into_iter()
+                            .find_map(|gap| gap.in_bucket(bucket));
+                        return Err(match gap {
+                            Some(gap) if is_single_node => NodeError::Corrupt {
+                                detail: format!("partition {} has lost keys", gap.partition()),
+                            },
+                            Some(_) | None => NodeError::TooFewOwners {
+                                answered: available,
+                                need,
+                            },
+                        });
+                    }
+                    Err(_) if SteadyTime::now() >= self.began + BUILD_TIMEOUT => {
+                        return Err(NodeError::IndexBuilding(self.query.index.clone()));
+                    }
+                    Err(_) => {
+                        self.unserved = BTreeMap::new();
+                        self.is_building = false;
+                        tokio::time::sleep(BUILD_POLL_INTERVAL).await;
+                        continue;
+                    }
+                };
+
+            let responses = join_all(
                 plan.iter()
-                    .map(|(node, partitions)| self.ask(&view, *node, *partitions)),
+                    .map(|(node, partitions)| self.search_owner(&view, *node, *partitions)),
             )
             .await;
-            let mut all = Vec::with_capacity(plan.len());
-            for ((node, asked), answer) in plan.iter().zip(answers) {
-                self.is_building |= matches!(answer, Ok(IndexResponse::Building(_)));
-                match answer {
-                    Ok(IndexResponse::Found(candidates)) => all.push(candidates),
-                    Ok(IndexResponse::Building(some) | IndexResponse::Without(some))
-                        if !some.common(*asked).is_empty() =>
-                    {
-                        self.without.entry(*node).or_default().extend(some);
+            let mut found = Vec::with_capacity(plan.len());
+            for ((node, requested), response) in plan.iter().zip(responses) {
+                self.is_building |= matches!(response, Ok(IndexResponse::Building(_)));
+                match response {
+                    Ok(IndexResponse::Found(candidates)) => found.push(candidates),
+                    Ok(
+                        IndexResponse::Building(partitions) | IndexResponse::Without(partitions),
+                    ) if !partitions.common(*requested).is_empty() => {
+                        self.unserved.entry(*node).or_default().extend(partitions);
                     }
-                    Err(Some(ahead)) => drop(
-                        self.indexes
-                            .control
-                            .wait_for_index(
-                                ahead,
-                                SteadyTime::now() + Duration::from_millis(self.left_ms()),
-                            )
-                            .await,
-                    ),
-                    Ok(_) | Err(None) => drop(self.without.insert(*node, Partitions::ALL)),
+                    Err(Some(control_index)) => {
+                        let deadline = SteadyTime::now() + Duration::from_millis(self.left_ms());
+                        drop(
+                            self.indexes
+                                .control
+                                .wait_for_index(control_index, deadline)
+                                .await,
+                        );
+                    }
+                    Ok(_) | Err(None) => {
+                        self.unserved.insert(*node, Partitions::ALL);
+                    }
                 }
             }
-            if all.len() == plan.len() {
-                return Ok(Candidates::join(all, self.search.span.way));
+
+            if found.len() == plan.len() {
+                return Ok(Candidates::join(found, self.search.span.way));
             }
         }
         Err(NodeError::TooSlow {
@@ -308,8 +332,9 @@ impl Run<'_> {
         })
     }
 
-    /// The error has the view of an owner that knows a newer layout.
-    async fn ask(
+    /// Searches these partitions at one owner. If that owner knows a newer layout, the error holds
+    /// the index of the control state to wait for.
+    async fn search_owner(
         &self,
         view: &View,
         node: NodeId,
@@ -322,8 +347,9 @@ impl Run<'_> {
         let cluster = &self.indexes.cluster;
         let epoch = view.state.layout.version;
         let left_ms = self.left_ms().min(time::millis(ROWS_BUDGET));
-        let (response, ahead) = if node == cluster.who.node {
-            (self.indexes.answer(epoch, request).await, 0)
+
+        let (response, control_index) = if node == cluster.who.node {
+            (self.indexes.handle_request(epoch, request).await, 0)
         } else {
             let request = Request::Index(Box::new(request));
             let stamp = cluster.stamp();
@@ -336,7 +362,7 @@ impl Run<'_> {
                 stamp,
                 request,
             };
-            let answer = cluster
+            let reply = cluster
                 .send_request(
                     node,
                     Lane::Requests,
@@ -344,13 +370,16 @@ impl Run<'_> {
                     Duration::from_millis(left_ms),
                 )
                 .await
-                .map_err(|_silent| None)?;
-            (answer.response, answer.view)
+                .map_err(|_no_response| None)?;
+            (reply.response, reply.view)
         };
+
         if let Response::Index(response) = response {
             Ok(*response)
+        } else if response == Response::Refused(Why::Stale) {
+            Err(Some(control_index))
         } else {
-            Err((response == Response::Refused(Why::Stale)).then_some(ahead))
+            Err(None)
         }
     }
 }

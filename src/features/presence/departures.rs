@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Of one bucket: about 1 MiB with usual ids, and 4 MiB with the longest.
+/// The most departures that are kept for one bucket. They take about 1 MiB with usual ids, and 4
+/// MiB with the longest.
 pub const DEPARTURES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Departure {
-    /// Wall time. An id that fell silent was last heard one TTL earlier.
+    /// The wall time of the departure. For an id that timed out, the last renewal was one TTL
+    /// earlier.
     pub at_ms: u64,
     pub id: Arc<str>,
 }
@@ -22,14 +24,17 @@ pub(super) struct Departures {
 }
 
 impl Departures {
-    /// The first time stays, because a watch may repeat an event.
-    pub(super) fn note(&mut self, id: &str, at_ms: u64) {
+    /// Records a departure. A repeated one keeps its first time, because a watch may repeat an
+    /// event.
+    pub(super) fn record(&mut self, id: &str, at_ms: u64) {
         if self.by_id.contains_key(id) {
             return;
         }
+
         let id = Arc::<str>::from(id);
         self.by_id.insert(Arc::clone(&id), at_ms);
         self.by_time.insert(Departure { at_ms, id });
+
         if self.by_time.len() > DEPARTURES_MAX
             && let Some(oldest) = self.by_time.pop_first()
         {
@@ -43,7 +48,7 @@ impl Departures {
         }
     }
 
-    /// In the order of their ids.
+    /// Returns the departures of the ids with this prefix, sorted by id.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<Departure> {
         let from_prefix = self
             .by_id
@@ -65,12 +70,12 @@ mod tests {
     #[test]
     fn the_oldest_departure_makes_room_and_a_repeated_one_keeps_its_time() {
         let mut departures = Departures::default();
-        departures.note("old", 1);
-        departures.note("back", 2);
+        departures.record("old", 1);
+        departures.record("back", 2);
         departures.forget("back");
-        departures.note("back", 9);
-        departures.note("back", 10);
-        (1..DEPARTURES_MAX).for_each(|number| departures.note(&number.to_string(), 5));
+        departures.record("back", 9);
+        departures.record("back", 10);
+        (1..DEPARTURES_MAX).for_each(|number| departures.record(&number.to_string(), 5));
         assert_eq!(departures.with_prefix("").len(), DEPARTURES_MAX);
         assert_eq!(departures.with_prefix("old"), []);
         assert_eq!(

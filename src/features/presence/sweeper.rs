@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::{Presence, Tracked};
+use super::{Presence, TrackedBucket};
 use crate::watch::event::Change;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::id::PartitionId;
@@ -27,32 +27,34 @@ use ringfort_store::gaps::Gap;
 use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(250);
-const RETRY: Duration = Duration::from_secs(2);
-/// Each try reads all rows, and fails again until the lost ones are repaired or overwritten.
-const DAMAGE_RETRY: Duration = Duration::from_secs(120);
-/// Departures that are written at once. They share syncs, and leave room for the requests of
-/// devices.
-const DEPARTURES_AT_ONCE: usize = 128;
-/// A node that was cut off needs this long to hear from all others again. Until then it would treat
-/// them as lost.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The retry delay after damage. It is long because each attempt reads all rows, and fails again
+/// until the lost ones are repaired or overwritten.
+const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(120);
+/// The most departures that are written concurrently. They share fsyncs, and leave capacity for the
+/// requests of devices.
+const CONCURRENT_REMOVALS_MAX: usize = 128;
+/// A node that was cut off needs this long to receive a message from all others again. Until then
+/// it would treat them as lost.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Presence {
     /// Runs until the bucket or its presence is removed, or the node stops.
-    pub(super) async fn keep(self: Arc<Self>, tracked: Arc<Tracked>) {
-        let mut moved = self.control.watch_index();
+    pub(super) async fn run_sweeper(self: Arc<Self>, tracked: Arc<TrackedBucket>) {
+        let mut control_changes = self.control.watch_index();
         let removed = async {
             while self.control.view().bucket(tracked.rows).is_some() {
-                let _never_closed = moved.changed().await;
+                let _never_closed = control_changes.changed().await;
             }
         };
         tokio::select! {
             biased;
             () = self.stopping.begun() => return,
             () = removed => {}
-            () = Box::pin(self.follow(&tracked)) => {}
-            () = Box::pin(self.remove_silent(&tracked)) => {}
+            () = Box::pin(self.follow_rows(&tracked)) => {}
+            () = Box::pin(self.remove_expired(&tracked)) => {}
         }
+
         // The bucket's presence may have begun again already.
         self.buckets
             .lock()
@@ -60,45 +62,49 @@ impl Presence {
         self.watches.announce_reset(tracked.bucket);
     }
 
-    fn failed(&self, error: &NodeError) {
+    fn record_failure(&self, error: &NodeError) {
         // Log with exponential backoff, because the alarms about quorums and disks name the cause.
         if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
         }
     }
 
-    async fn follow(&self, tracked: &Tracked) {
+    /// Keeps the roster up to date with the rows, and subscribes again after each failure.
+    async fn follow_rows(&self, tracked: &TrackedBucket) {
         // If presence has only just begun, watchers have missed only the current rows.
-        let mut is_new = tracked.rows >= self.first_new && tracked.roster.lock().is_none();
+        let mut is_new = tracked.rows >= self.first_new_bucket && tracked.roster.lock().is_none();
         loop {
-            // The try itself may find a gap. It then ends before it has seen the intact rows, and
-            // the next one is due.
+            // Read the gaps first. An attempt that finds a new gap ends before it has seen the
+            // intact rows, so the next attempt must not wait for another change of the gaps.
             let gaps = self.store.gaps().all();
             let error = match self.watches.follow(tracked.rows) {
-                Ok(changes) => self.take_changes(tracked, changes, &mut is_new).await,
+                Ok(changes) => self.apply_changes(tracked, changes, &mut is_new).await,
                 Err(error) => error,
             };
-            self.failed(&error);
+
+            self.record_failure(&error);
             *tracked.roster.lock() = None;
             self.watches.announce_reset(tracked.bucket);
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
 
             if matches!(error, NodeError::Corrupt { .. }) {
-                let _unchanged = timeout(DAMAGE_RETRY, self.gaps_change(&gaps)).await;
+                let _unchanged = timeout(DAMAGE_RETRY_DELAY, self.wait_for_gap_change(&gaps)).await;
             }
         }
     }
 
-    /// Returns at once if this node has no gap: the damage is then a peer's, or already repaired.
-    async fn gaps_change(&self, known: &[Gap]) {
+    /// Waits until this node's gaps differ from `known`. Returns at once if it had no gap, because
+    /// the damage is then a peer's, or already repaired.
+    async fn wait_for_gap_change(&self, known: &[Gap]) {
         while !known.is_empty() && self.store.gaps().all() == known {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn take_changes(
+    /// Applies the events of a subscription until reading the rows fails, and returns that error.
+    async fn apply_changes(
         &self,
-        tracked: &Tracked,
+        tracked: &TrackedBucket,
         mut changes: Subscription,
         is_new: &mut bool,
     ) -> NodeError {
@@ -111,11 +117,12 @@ impl Presence {
                         .collect();
                     let id = String::from_utf8_lossy(&change.key);
                     self.observe(tracked, &id, &rows);
+
                     if rows.is_empty() {
                         tracked
                             .departures
                             .lock()
-                            .note(&id, WallTime::now().as_millis());
+                            .record(&id, WallTime::now().as_millis());
                     }
                     if tracked
                         .roster
@@ -127,7 +134,7 @@ impl Presence {
                     }
                 }
                 Event::Reset => {
-                    if let Err(error) = self.read_all(tracked, std::mem::take(is_new)).await {
+                    if let Err(error) = self.rebuild_roster(tracked, std::mem::take(is_new)).await {
                         return error;
                     }
                 }
@@ -136,9 +143,16 @@ impl Presence {
         }
     }
 
-    async fn read_all(&self, tracked: &Tracked, announces_each: bool) -> Result<(), NodeError> {
+    /// Reads all rows into a new roster. Watchers get an event for each present id if
+    /// `announces_each` is set, and otherwise one reset.
+    async fn rebuild_roster(
+        &self,
+        tracked: &TrackedBucket,
+        announces_each: bool,
+    ) -> Result<(), NodeError> {
         tracked.sweeps_from_ms.store(u64::MAX, Ordering::Relaxed);
         tracked.table.lock().doubt_all();
+
         let mut roster = Roster::default();
         let all = Range {
             prefix: Vec::new(),
@@ -151,23 +165,21 @@ impl Presence {
                 let id = String::from_utf8_lossy(key);
                 let rows = Row::all_of(object);
                 self.observe(tracked, &id, &rows);
-                if let Some(at_ms) = object
-                    .siblings
-                    .iter()
-                    .map(Sibling::at_ms)
-                    .max()
-                    .filter(|_| rows.is_empty())
+                if rows.is_empty()
+                    && let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max()
                 {
-                    // It may have come and gone unnoticed, so the tombstone has the better time.
+                    // The id may have arrived and departed again unnoticed, so the tombstone's time
+                    // replaces the recorded one.
                     let mut departures = tracked.departures.lock();
                     departures.forget(&id);
-                    departures.note(&id, at_ms);
+                    departures.record(&id, at_ms);
                 }
                 if roster.update(&id, &rows) && announces_each {
                     self.announce(tracked, &id, &rows);
                 }
                 true
             });
+
         let read = read.await;
         if matches!(read, Err(NodeError::Corrupt { .. })) {
             self.observe_intact_rows(tracked).await?;
@@ -185,8 +197,9 @@ impl Presence {
         Ok(())
     }
 
-    /// A list fails at the first lost row, but the ids of all other rows must still time out.
-    async fn observe_intact_rows(&self, tracked: &Tracked) -> Result<(), NodeError> {
+    /// Passes all readable local rows to the table. A list fails at the first lost row, but the ids
+    /// of all other rows must still time out.
+    async fn observe_intact_rows(&self, tracked: &TrackedBucket) -> Result<(), NodeError> {
         let (store, bucket) = (Arc::clone(&self.store), tracked.rows);
         let read = worker::block("reading presence rows", move || {
             let mut keys = Vec::new();
@@ -208,7 +221,7 @@ impl Presence {
         Ok(())
     }
 
-    fn observe(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
+    fn observe(&self, tracked: &TrackedBucket, id: &str, rows: &[Row]) {
         if !rows.is_empty() {
             tracked.departures.lock().forget(id);
         }
@@ -219,7 +232,7 @@ impl Presence {
         );
     }
 
-    fn announce(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
+    fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[Row]) {
         self.watches.announce(tracked.bucket, id.as_bytes(), || {
             let value = presence::fold(rows)
                 .map(|(_, value)| value)
@@ -237,59 +250,71 @@ impl Presence {
         });
     }
 
-    async fn remove_silent(&self, tracked: &Tracked) {
-        let own = async {
+    /// Removes the rows of ids that have stopped renewing at this node, and the rows of lost nodes.
+    /// Never returns.
+    async fn remove_expired(&self, tracked: &TrackedBucket) {
+        let remove_own_rows = async {
             loop {
                 let due = tracked.table.lock().due(SteadyTime::now().as_millis());
-                self.depart(due, |id| self.release(tracked, id)).await;
+                self.remove_batch(due, |id| self.release(tracked, id)).await;
             }
         };
-        let of_lost_nodes = async {
+
+        let remove_abandoned_rows = async {
             loop {
-                let roster = || {
-                    tracked
-                        .roster
-                        .lock()
-                        .as_ref()
-                        .map(|roster| roster.abandoned(|node| self.away_ms(tracked, node)))
-                };
                 let is_settled = SteadyTime::now()
                     >= SteadyTime::from_millis(tracked.sweeps_from_ms.load(Ordering::Relaxed));
-                let abandoned = is_settled.then(roster).flatten().unwrap_or_default();
-                self.depart(abandoned, |id| self.sweep(tracked, id)).await;
+                let abandoned = if is_settled {
+                    self.abandoned_ids(tracked)
+                } else {
+                    Vec::new()
+                };
+                self.remove_batch(abandoned, |id| self.sweep(tracked, id))
+                    .await;
             }
         };
-        let listen = async {
+
+        let track_contacts = async {
             loop {
-                self.note_heard(tracked);
+                self.update_last_contacts(tracked);
                 sleep(TICK).await;
             }
         };
-        tokio::join!(listen, own, of_lost_nodes);
+
+        tokio::join!(track_contacts, remove_own_rows, remove_abandoned_rows);
     }
 
-    /// One round of departures, and the pause before the next.
-    async fn depart<F: Future<Output = Result<(), NodeError>>>(
+    /// Returns the ids that have rows of lost nodes, or none while there is no roster.
+    fn abandoned_ids(&self, tracked: &TrackedBucket) -> Vec<Box<str>> {
+        match tracked.roster.lock().as_ref() {
+            Some(roster) => roster.abandoned(|node| self.unreachable_ms(tracked, node)),
+            None => Vec::new(),
+        }
+    }
+
+    /// Removes these ids, and then pauses until the next batch is due.
+    async fn remove_batch<F: Future<Output = Result<(), NodeError>>>(
         &self,
         ids: Vec<Box<str>>,
         remove: impl Fn(Box<str>) -> F,
     ) {
         let mut removals = stream::iter(ids)
             .map(remove)
-            .buffer_unordered(DEPARTURES_AT_ONCE);
+            .buffer_unordered(CONCURRENT_REMOVALS_MAX);
         let mut pause = TICK;
         while let Some(removed) = removals.next().await {
             if let Err(error) = removed {
-                self.failed(&error);
-                pause = RETRY;
+                self.record_failure(&error);
+                pause = RETRY_DELAY;
             }
             tokio::task::consume_budget().await;
         }
         sleep(pause).await;
     }
 
-    async fn release(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
-        let _turn = tracked.lock(&id).await;
+    /// Removes this node's row of an id, unless the id has renewed meanwhile.
+    async fn release(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
+        let _guard = tracked.lock(&id).await;
         {
             let mut table = tracked.table.lock();
             if !table.is_due(&id, SteadyTime::now().as_millis()) {
@@ -297,7 +322,8 @@ impl Presence {
             }
             table.begin_check(&id);
         }
-        self.fulfil(tracked, &id, Intent::Release(self.cluster.who.node))
+
+        self.apply_intent(tracked, &id, Intent::Release(self.cluster.who.node))
             .await?;
         tracked
             .table
@@ -306,23 +332,24 @@ impl Presence {
         Ok(())
     }
 
-    async fn sweep(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
+    /// Removes the rows that lost nodes have left for an id, if this node is its first live owner.
+    async fn sweep(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
         if self.cluster.live_owners(&tracked.index_key(&id)?).first()
             == Some(&self.cluster.who.node)
         {
-            self.fulfil(tracked, &id, Intent::Sweep).await?;
+            self.apply_intent(tracked, &id, Intent::Sweep).await?;
         }
         Ok(())
     }
 
-    fn note_heard(&self, tracked: &Tracked) {
+    fn update_last_contacts(&self, tracked: &TrackedBucket) {
         let Some(wire) = self.cluster.wire() else {
             return;
         };
         for node in self.cluster.peer_status().keys() {
             if let Some(ago) = wire.time_since_received(*node) {
                 tracked
-                    .heard_at
+                    .last_contact
                     .lock()
                     .insert(*node, SteadyTime::now() - ago);
             }

@@ -1,4 +1,4 @@
-//! Who is present, for the API, the commands and the console.
+//! Lists and counts the present ids for the API, the commands and the console.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::departures::Departure;
-use super::{Presence, Tracked};
+use super::{Presence, TrackedBucket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time::{self, SteadyTime};
@@ -27,18 +27,18 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Present {
     pub id: String,
-    /// `present`, or `unknown` while all its machines are away.
+    /// `present`, or `unknown` while all machines at which the id renews are unreachable.
     #[schemars(transform = schema::one_of(&["present", "unknown"]))]
     pub state: String,
     #[schemars(transform = schema::time)]
     pub since: String,
     pub ttl: String,
-    /// The names of the machines at which it renews.
+    /// The names of the machines at which the id renews.
     pub machines: Vec<String>,
-    /// What it sent, if that is JSON that every parser takes.
+    /// The value that the device sent, if it is JSON that every parser accepts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// What it sent, if that is not such JSON.
+    /// The value that the device sent, as text, if it is not returned in `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
@@ -100,10 +100,11 @@ impl Presence {
             return Ok(None);
         };
         let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
-        Ok(stored.and_then(|stored| self.present(id, &Row::all_of(&stored))))
+        Ok(stored.and_then(|stored| self.present_view(id, &Row::all_of(&stored))))
     }
 
-    /// With a `limit` of 0 it only counts.
+    /// Returns a page of the present ids with a prefix. With a `limit` of 0 it returns only the
+    /// counts.
     pub async fn list(
         self: &Arc<Self>,
         bucket: &str,
@@ -114,6 +115,7 @@ impl Presence {
         let Some(tracked) = self.find(bucket).await? else {
             return Ok(Listing::default());
         };
+
         let Count {
             ids: count,
             unknown,
@@ -122,13 +124,14 @@ impl Presence {
         let machines = by_node
             .into_iter()
             .map(|(node, count)| AtMachine {
-                name: self.name_of(node),
+                name: self.machine_name(node),
                 count,
             })
             .collect();
+
         let mut ids = Vec::<Present>::new();
         let mut next = None;
-        let until = SteadyTime::now() + PAGE_TIME_MAX;
+        let deadline = SteadyTime::now() + PAGE_TIME_MAX;
         if limit > 0 {
             let page = self.keys.visit_objects(
                 tracked.rows,
@@ -136,18 +139,19 @@ impl Presence {
                 limit + 1,
                 |key, object| {
                     let id = String::from_utf8_lossy(key);
-                    match self.present(&id, &Row::all_of(object)) {
+                    match self.present_view(&id, &Row::all_of(object)) {
                         Some(_) if ids.len() == limit => {
                             next = ids.last().map(|last| last.id.clone())
                         }
                         Some(present) => ids.push(present),
-                        None => next = (SteadyTime::now() >= until).then(|| id.into_owned()),
+                        None => next = (SteadyTime::now() >= deadline).then(|| id.into_owned()),
                     }
                     next.is_none()
                 },
             );
             page.await?;
         }
+
         Ok(Listing {
             count,
             unknown,
@@ -157,8 +161,8 @@ impl Presence {
         })
     }
 
-    /// The departures that this node remembers of the ids with a prefix, the latest first. They are
-    /// a moment behind.
+    /// Returns the departures that this node remembers of the ids with a prefix, the latest first.
+    /// They may lag slightly behind the rows.
     pub async fn departed(
         self: &Arc<Self>,
         bucket: &str,
@@ -172,18 +176,20 @@ impl Presence {
         Ok(departed)
     }
 
-    /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has
-    /// every acknowledged change.
-    pub(super) async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
+    /// Counts the present ids with a prefix. The roster lags slightly, so a small bucket is counted
+    /// by a quorum list, which has every acknowledged change.
+    pub(super) async fn count(
+        &self,
+        tracked: &TrackedBucket,
+        prefix: &str,
+    ) -> Result<Count, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
-        if let Some(roster) = tracked
-            .roster
-            .lock()
-            .as_ref()
-            .filter(|roster| roster.size() > LIST_PAGE_MAX)
+        if let Some(roster) = tracked.roster.lock().as_ref()
+            && roster.size() > LIST_PAGE_MAX
         {
             return Ok(roster.count(prefix, is_up));
         }
+
         let mut listed = Roster::default();
         let list = self.keys.visit_objects(
             tracked.rows,
@@ -198,7 +204,7 @@ impl Presence {
         Ok(listed.count(prefix, is_up))
     }
 
-    fn name_of(&self, node: NodeId) -> String {
+    fn machine_name(&self, node: NodeId) -> String {
         self.control
             .state()
             .members
@@ -206,22 +212,25 @@ impl Presence {
             .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
     }
 
-    fn present(&self, id: &str, rows: &[Row]) -> Option<Present> {
+    fn present_view(&self, id: &str, rows: &[Row]) -> Option<Present> {
         let (since_ms, sent) = presence::fold(rows)?;
         let value = embed::Json::of(&sent.0)
             .portable()
             .and_then(|json| serde_json::from_str(json.get()).ok());
-        let mut machines: Vec<String> = rows.iter().map(|row| self.name_of(row.node)).collect();
+
+        let mut machines: Vec<String> =
+            rows.iter().map(|row| self.machine_name(row.node)).collect();
         machines.sort();
         machines.dedup();
+
+        let state = if rows.iter().any(|row| self.cluster.is_up(row.node)) {
+            "present"
+        } else {
+            "unknown"
+        };
         Some(Present {
             id: id.to_owned(),
-            state: if rows.iter().any(|row| self.cluster.is_up(row.node)) {
-                "present"
-            } else {
-                "unknown"
-            }
-            .to_owned(),
+            state: state.to_owned(),
             since: time::rfc3339(since_ms),
             ttl: units::short_duration(rows.last()?.ttl_ms),
             machines,

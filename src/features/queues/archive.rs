@@ -35,15 +35,15 @@ pub(super) struct ArchivedJob {
 
 impl ArchivedJob {
     fn decode(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
-        Ok(decode_stored_row(value)?
-            .dead
-            .pop()
-            .zip(value)
-            .map(|(job, value)| Self {
-                key,
-                version: value.dot,
-                job,
-            }))
+        let job = decode_stored_row(value)?.dead.pop();
+        let (Some(job), Some(value)) = (job, value) else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            key,
+            version: value.dot,
+            job,
+        }))
     }
 }
 
@@ -55,6 +55,7 @@ impl Queues {
         if name.starts_with(UNGROUPED_PREFIX) && archive::group_of(name).is_none() {
             return Ok(());
         }
+
         let value = self.keys.strong().read(key).await?;
         let row = decode_stored_row(value.as_ref())?;
 
@@ -116,6 +117,7 @@ impl Queues {
                 .ok_or_else(corrupt_row_error)?
                 .into(),
         );
+
         let action = Action::Put {
             content_type: JSON.to_owned(),
             body,
@@ -133,7 +135,8 @@ impl Queues {
             .map(drop)
     }
 
-    /// Returns false if the row has changed, as when its job was retried and has died again.
+    /// Deletes an archived job. Returns false if its row has changed, as when the job was retried
+    /// and has died again.
     async fn delete_archived(&self, archived: &ArchivedJob) -> Result<bool, NodeError> {
         let condition = Condition::Matches(vec![etag(archived.version)]);
         let delete = Operation::Write {
@@ -176,9 +179,10 @@ impl Queues {
                 .key(&key)
                 .and_then(|key| ArchivedJob::decode(key, object.live(0).next()))
             {
-                Ok(found) => archive::group_of(&key)
-                    .zip(found)
-                    .is_none_or(|(group, found)| visit(group, found)),
+                Ok(found) => match (archive::group_of(&key), found) {
+                    (Some(group), Some(archived)) => visit(group, archived),
+                    _ => true,
+                },
                 Err(error) => {
                     outcome = Err(error);
                     false
@@ -214,23 +218,23 @@ impl Queues {
         Ok(groups)
     }
 
-    /// Applies an [`JobCommand`] to the row at `key` and to that group's archived jobs.
+    /// Applies a [`JobCommand`] to the row at `key` and to that group's archived jobs.
     pub(super) async fn apply_to_row_and_archive(
         &self,
         queue: &Queue,
         key: &str,
-        order: JobCommand,
-        which: TargetJobs,
+        command: JobCommand,
+        target: TargetJobs,
     ) -> Result<JobsChanged, NodeError> {
-        match (order, which) {
+        match (command, target) {
             (JobCommand::Cancel | JobCommand::RetryNow, _) => {
-                self.apply_command_step(queue, key, Step::Order(order, which))
+                self.apply_command_step(queue, key, Step::Order(command, target))
                     .await
             }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
             (JobCommand::Drop, TargetJobs::All) => {
                 let in_row = self
-                    .apply_command_step(queue, key, Step::Order(order, which))
+                    .apply_command_step(queue, key, Step::Order(command, target))
                     .await?;
                 Ok(JobsChanged {
                     jobs: in_row.jobs + self.drop_archived(queue, key).await?,
@@ -244,7 +248,7 @@ impl Queues {
                         job,
                         key: key.to_owned(),
                     },
-                    order,
+                    command,
                 )
                 .await
             }
@@ -256,17 +260,21 @@ impl Queues {
         &self,
         queue: &Queue,
         id: &JobId,
-        order: JobCommand,
+        command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
         let mut changed = self
-            .apply_command_step(queue, &id.key, Step::Order(order, TargetJobs::One(id.job)))
+            .apply_command_step(
+                queue,
+                &id.key,
+                Step::Order(command, TargetJobs::One(id.job)),
+            )
             .await?;
         let Some(archived) = self.read_archived(queue, id).await? else {
             return Ok(changed);
         };
 
-        if order == JobCommand::Retry {
+        if command == JobCommand::Retry {
             changed = self
                 .apply_command_step(queue, &id.key, Step::Revive(archived.job.to_json()))
                 .await?;
@@ -349,12 +357,11 @@ impl Queues {
         }
 
         for job in decode_stored_row(self.keys.strong().read(&key).await?.as_ref())?.dead {
-            dead += usize::from(
-                oldest
-                    .entry((job.put, job.place, job.id))
-                    .or_default()
-                    .is_none(),
-            );
+            // A job whose archived copy is in `oldest` was already counted above.
+            let archived = oldest.entry((job.put, job.place, job.id)).or_default();
+            if archived.is_none() {
+                dead += 1;
+            }
         }
 
         let mut jobs = 0;
@@ -379,6 +386,7 @@ impl Queues {
             if changed.left > 0 {
                 break;
             }
+
             jobs += 1;
             if let Some(archived) = &archived {
                 self.delete_archived(archived).await?;

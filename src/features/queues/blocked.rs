@@ -6,8 +6,9 @@ use ringfort_observe::outcomes::dependencies::Obstacle;
 use ringfort_proto::queue::row::{Row, State};
 use ringfort_proto::resource::ResourceKind;
 
-/// A shorter line, or a shorter delay, is the ordinary use of a group.
+/// A group counts as blocked only from this many waiting jobs. Fewer are ordinary use.
 const BLOCKED_JOBS_MIN: usize = 3;
+/// A group counts as blocked only from this delay of its first job. A shorter one is ordinary use.
 const DELAY_MS_MIN: u64 = 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,10 +23,10 @@ pub(super) struct BlockedGroup {
 
 impl BlockedGroup {
     pub(super) fn of(row: &Row) -> Option<Self> {
-        let (first, others) = row
-            .jobs
-            .split_first()
-            .filter(|_| row.states().next() == Some(State::Delayed))?;
+        let (first, others) = row.jobs.split_first()?;
+        if row.states().next() != Some(State::Delayed) {
+            return None;
+        }
         let wait = first.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
 
         let jobs = others
@@ -41,10 +42,11 @@ impl BlockedGroup {
         (jobs >= BLOCKED_JOBS_MIN).then_some(group)
     }
 
-    /// Names neither the group nor a job's error, which may be personal data.
+    /// Describes the blockage. The text names neither the group nor a job's error, which may be
+    /// personal data.
     pub(super) fn to_obstacle(self, queue: &str) -> Obstacle {
         let [put, until] = [self.first_put_ms, self.until_ms].map(time::rfc3339);
-        let (why, to_do) = if self.has_failed {
+        let (reason, remedy) = if self.has_failed {
             (
                 "has failed, and is retried at",
                 "Read that job's error on the queue's page. Fix its cause, or cancel it.",
@@ -59,10 +61,10 @@ impl BlockedGroup {
         Obstacle {
             resource: ResourceKind::Bucket.named(queue),
             text: format!(
-                "In one group, {} jobs wait behind a job that was put at {put} and {why} {until}.",
+                "In one group, {} jobs wait behind a job that was put at {put} and {reason} {until}.",
                 self.jobs
             ),
-            to_do: to_do.to_owned(),
+            to_do: remedy.to_owned(),
         }
     }
 }

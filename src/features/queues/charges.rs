@@ -1,6 +1,6 @@
-//! Charges the writes of a job to the volume of the device that put it. A run is charged when it
-//! has ended, so a device could stock up on waiting jobs; once it is deep in debt, those are held
-//! back.
+//! Charges the writes of a job to the volume (the hourly write quota) of the device that put it. A
+//! run is charged only when it has ended, so a device could exceed its volume by enqueuing many
+//! jobs. Once it is far over its volume, which is called debt, its waiting jobs are deferred.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use ringfort_runtime::worker;
 /// A run may write this much without a charge to its device, so that ordinary jobs cost no extra
 /// messages.
 const UNCHARGED_BYTES: u64 = 2048;
-/// A debt that is paid sooner holds no job back. Each deferral is a write, so it must last long
-/// enough to pay off.
-const HOLD_MIN: Duration = Duration::from_secs(10 * 60);
+/// A debt that is paid off sooner than this defers no job. Each deferral is a write, so a short one
+/// would cost more than it saves.
+const DEFERRAL_MIN: Duration = Duration::from_secs(10 * 60);
 const DEBTORS_MAX: usize = 16_384;
 
-/// When each device that is deep in debt will have paid.
+/// The devices whose jobs are deferred, each with the time at which its debt is paid off.
 #[derive(Default)]
 pub(super) struct Debtors(Mutex<BTreeMap<Tag, Instant>>);
 
@@ -33,7 +33,7 @@ impl Debtors {
     fn insert(&self, device: Tag, wait: Duration) {
         let now = time::mono();
         let mut debtors = self.0.lock();
-        debtors.retain(|_, paid| *paid > now);
+        debtors.retain(|_, paid_at| *paid_at > now);
         if debtors.len() < DEBTORS_MAX {
             debtors.insert(device, now + wait);
         }
@@ -56,7 +56,7 @@ impl Queues {
                 if let QueueResponse::Charged { wait_s } = queues
                     .request_from(node, queue, request, ANSWER_BUDGET)
                     .await
-                    && wait_s >= HOLD_MIN.as_secs()
+                    && wait_s >= DEFERRAL_MIN.as_secs()
                 {
                     queues.debtors.insert(device, Duration::from_secs(wait_s));
                 }
@@ -65,16 +65,16 @@ impl Queues {
         });
     }
 
-    /// How long a job must wait for its device's debt. A job with a group never does: it would hold
-    /// up other devices, and the size of a group bounds what can wait there.
+    /// Returns how long a job must wait for its device's debt. A job with a group never waits,
+    /// because it would hold up other devices, and the size limit of a group already bounds its
+    /// waiting jobs.
     pub fn hold_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
-        let paid = *self
-            .debtors
-            .0
-            .lock()
-            .get(&device)
-            .filter(|_| job.group().is_none())?;
-        paid.checked_duration_since(time::mono())
+        if job.group().is_some() {
+            return None;
+        }
+
+        let paid_at = *self.debtors.0.lock().get(&device)?;
+        paid_at.checked_duration_since(time::mono())
     }
 
     pub(super) fn handle_charge(&self, device: Tag, bytes: u64) -> QueueResponse {

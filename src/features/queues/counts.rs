@@ -35,7 +35,7 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-const COUNT_EVERY: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// A scan's result is cached for a multiple of the scan's duration: the first factor applies to
 /// interactive requests, the second to background counts for alarms.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
@@ -71,16 +71,19 @@ pub(super) struct CachedScan {
 }
 
 impl CachedScan {
-    fn is_reusable(&self, partitions: Partitions, is_wanted_now: bool) -> bool {
-        let [fresh_for_users, fresh_for_alarms] =
+    fn is_reusable(&self, partitions: Partitions, is_interactive: bool) -> bool {
+        let [is_fresh_for_users, is_fresh_for_alarms] =
             CACHE_TTL_FACTORS.map(|factor| self.ended.elapsed() < self.took * factor);
-        let is_recent = self.ended.elapsed() < COUNT_EVERY / 2;
-        self.partitions == partitions
-            && if is_wanted_now {
-                fresh_for_users && self.took > FAST_SCAN_THRESHOLD
-            } else {
-                fresh_for_alarms || is_recent
-            }
+        let is_recent = self.ended.elapsed() < COUNT_INTERVAL / 2;
+        if self.partitions != partitions {
+            return false;
+        }
+
+        if is_interactive {
+            is_fresh_for_users && self.took > FAST_SCAN_THRESHOLD
+        } else {
+            is_fresh_for_alarms || is_recent
+        }
     }
 }
 
@@ -92,14 +95,16 @@ impl Queues {
         ))
     }
 
-    pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> QueueList {
+    pub async fn views(self: &Arc<Self>, is_included: impl Fn(&str) -> bool) -> QueueList {
         let mut list = QueueList::default();
         let mut queues = self.open_queues();
-        queues.retain(|queue| is_wanted(&queue.name));
+        queues.retain(|queue| is_included(&queue.name));
         for queue in queues {
             match self.view(&queue).await {
                 Ok(view) => list.queues.push(view),
-                Err(error) => drop(list.uncounted.insert(queue.name.clone(), error.to_string())),
+                Err(error) => {
+                    list.uncounted.insert(queue.name.clone(), error.to_string());
+                }
             }
         }
         list
@@ -107,19 +112,19 @@ impl Queues {
 
     pub(super) async fn keep_counting(self: &Arc<Self>, queues: &[Arc<Queue>]) {
         loop {
-            tick::next(COUNT_EVERY).await;
+            tick::next(COUNT_INTERVAL).await;
             for queue in queues {
                 let _failure_keeps_last_count = self.count_cluster_wide(queue, false).await;
             }
         }
     }
 
-    /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now`
+    /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_interactive`
     /// marks an interactive request, which needs fresher counts.
     async fn count_cluster_wide(
         self: &Arc<Self>,
         queue: &Queue,
-        is_wanted_now: bool,
+        is_interactive: bool,
     ) -> Result<Counts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
@@ -139,22 +144,23 @@ impl Queues {
 
         let mut sum = Counts::default();
         let mut counted = Partitions::default();
-        let mut shares: BTreeMap<_, _> = nodes.iter().map(|node| (*node, led_by(*node))).collect();
+        let mut assigned: BTreeMap<_, _> =
+            nodes.iter().map(|node| (*node, led_by(*node))).collect();
         let mut responsive = nodes;
 
-        while !shares.is_empty() {
+        while !assigned.is_empty() {
             let request_counts = |(node, partitions): (&NodeId, &Partitions)| {
                 let request = QueueRequest::Count {
                     partitions: *partitions,
-                    is_wanted_now,
+                    is_wanted_now: is_interactive,
                 };
                 self.request_from(*node, queue.id, request, OPERATION_BUDGET)
             };
-            let responses = join_all(shares.iter().map(request_counts)).await;
+            let responses = join_all(assigned.iter().map(request_counts)).await;
 
             let mut failed = Vec::new();
             for ((node, partitions), response) in
-                std::mem::take(&mut shares).into_iter().zip(responses)
+                std::mem::take(&mut assigned).into_iter().zip(responses)
             {
                 if let QueueResponse::Counted(counts) = response {
                     sum.add(counts);
@@ -176,27 +182,29 @@ impl Queues {
                         .copied()
                         .find(|owner| responsive.contains(owner))
                 });
-                let next = next.filter(|_| view.check_read_quorums(queue.id, &responsive).is_ok());
-                if next.is_none()
-                    && self
-                        .store
-                        .gaps()
-                        .all()
-                        .iter()
-                        .any(|gap| gap.in_bucket(queue.id).is_some())
+                if let Some(next) = next
+                    && view.check_read_quorums(queue.id, &responsive).is_ok()
                 {
+                    assigned.entry(next).or_default().insert(partition);
+                    continue;
+                }
+
+                let has_lost_keys = self
+                    .store
+                    .gaps()
+                    .all()
+                    .iter()
+                    .any(|gap| gap.in_bucket(queue.id).is_some());
+                if has_lost_keys {
                     return Err(NodeError::Corrupt {
                         detail: "the queue has lost keys".to_owned(),
                     });
                 }
-                let Some(next) = next else {
-                    let machine = view.state.machine_label(node);
-                    return Err(NodeError::PeerUnavailable {
-                        machine,
-                        why: "it cannot count its part of the queue now",
-                    });
-                };
-                shares.entry(next).or_default().insert(partition);
+                let machine = view.state.machine_label(node);
+                return Err(NodeError::PeerUnavailable {
+                    machine,
+                    why: "it cannot count its part of the queue now",
+                });
             }
         }
 
@@ -211,18 +219,17 @@ impl Queues {
         self: Arc<Self>,
         queue: Arc<Queue>,
         partitions: Partitions,
-        is_wanted_now: bool,
+        is_interactive: bool,
     ) -> Result<Counts, NodeError> {
         let now_ms = self.cluster.wait_for_time().await?.now_ms;
-        let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
+        let last_poll_ms = Some(queue.last_poll_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
-        let mut last = Arc::clone(&queue.scan).lock_owned().await;
-        if let Some(scan) = last
-            .as_ref()
-            .filter(|scan| scan.is_reusable(partitions, is_wanted_now))
+        let mut cached = Arc::clone(&queue.scan).lock_owned().await;
+        if let Some(scan) = cached.as_ref()
+            && scan.is_reusable(partitions, is_interactive)
         {
             return Ok(Counts {
-                asked_ms,
+                asked_ms: last_poll_ms,
                 ..scan.counts
             });
         }
@@ -230,12 +237,12 @@ impl Queues {
         let (counts, to_advance) = worker::block("counting jobs", move || {
             this.keys.wait_for_whole_index()?;
             let began = time::mono();
-            let mut by_partition = last
+            let mut by_partition = cached
                 .take()
                 .map(|scan| scan.by_partition)
                 .unwrap_or_default();
             let (counts, to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
-            *last = Some(CachedScan {
+            *cached = Some(CachedScan {
                 by_partition,
                 partitions,
                 counts,
@@ -249,7 +256,10 @@ impl Queues {
         let advance_rows = stream::iter(to_advance)
             .for_each_concurrent(64, move |key| Arc::clone(&self).advance_row(key));
         worker::spawn_for_request("due row", advance_rows);
-        Ok(Counts { asked_ms, ..counts })
+        Ok(Counts {
+            asked_ms: last_poll_ms,
+            ..counts
+        })
     }
 
     /// Counts the jobs in these partitions. Also returns rows to advance that the search for due
@@ -322,7 +332,7 @@ impl Queues {
         self.store
             .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
                 match cell::value(&object)
-                    .and_then(|it| it.live(0))
+                    .and_then(|value| value.live(0))
                     .map(|(_, body)| Row::decode(&body.0))
                 {
                     Some(Some(mut row)) => {
@@ -332,8 +342,10 @@ impl Queues {
                             if to_advance.len() < ROWS_TO_ADVANCE_MAX {
                                 to_advance.push(key.clone());
                             }
+                            // Advancing changes the row, so these counts must not be reused.
                             valid_ms.end = 0;
                         }
+
                         row.advance_to(time);
                         counts.add(Counts::of(&row));
                         blocked = blocked.max(BlockedGroup::of(&row));
@@ -357,8 +369,8 @@ impl Queues {
 
 impl Subsystem for Queues {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let series_of_queue = |(name, it): (&String, &Counts)| {
-            [(WAITING, it.ready), ("delayed", it.delayed)].map(|(result, count)| {
+        let series_of_queue = |(name, counts): (&String, &Counts)| {
+            [(WAITING, counts.ready), ("delayed", counts.delayed)].map(|(result, count)| {
                 (
                     Series::new("jobs", ("queue", name), result, Measure::ClusterLevel),
                     count,
@@ -387,13 +399,13 @@ impl Subsystem for Queues {
 
     fn gauges(&self) -> Vec<Gauge> {
         let mut sum = Counts::default();
-        self.latest_counts
-            .lock()
-            .values()
-            .for_each(|counts| sum.add(*counts));
+        for counts in self.latest_counts.lock().values() {
+            sum.add(*counts);
+        }
         let oldest_s = sum.oldest_ms.map_or(0, |since| {
             self.cluster.time_ms().saturating_sub(since) / 1000
         });
+
         let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
         [
             (
@@ -457,19 +469,23 @@ impl Subsystem for Queues {
 
         let mut dead = Vec::new();
         let mut unattended = Vec::new();
-        for (name, it) in counted.iter() {
-            let jobs = if it.dead == 1 { "job" } else { "jobs" };
-            let has_dead = it.dead > 0 && !self.dead_handled_by_app.lock().contains(name);
+        for (name, counts) in counted.iter() {
+            let jobs = if counts.dead == 1 { "job" } else { "jobs" };
+            let has_dead = counts.dead > 0 && !self.dead_handled_by_app.lock().contains(name);
             if has_dead {
-                dead.push((name, format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
+                dead.push((
+                    name,
+                    format!("Queue `{name}` has {} dead {jobs}.", counts.dead),
+                ));
             }
-            if it.unreadable > 0 {
+            if counts.unreadable > 0 {
                 dead.push((
                     name,
                     format!("Queue `{name}` has values that are not jobs."),
                 ));
             }
-            if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
+            if counts.running == 0 && is_long_ago(counts.oldest_ms) && is_long_ago(counts.asked_ms)
+            {
                 unattended.push((
                     name,
                     format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."),
@@ -501,19 +517,24 @@ impl Subsystem for Queues {
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let queue = |(name, it): (&String, &Counts)| {
-            let since = it.oldest_ms.map(time::rfc3339);
+        let queue = |(name, counts): (&String, &Counts)| {
+            let since = counts.oldest_ms.map(time::rfc3339);
             json!({
                 "bucket": name,
-                "waiting": it.ready,
-                "running": it.running,
-                "delayed": it.delayed,
-                "dead": it.dead,
+                "waiting": counts.ready,
+                "running": counts.running,
+                "delayed": counts.delayed,
+                "dead": counts.dead,
                 "since": since,
             })
         };
         let queues: Vec<_> = self.latest_counts.lock().iter().map(queue).collect();
-        (!queues.is_empty())
-            .then(|| BundlePart::new("queues", std::future::ready(json!({ "queues": queues }))))
+        if queues.is_empty() {
+            return None;
+        }
+        Some(BundlePart::new(
+            "queues",
+            std::future::ready(json!({ "queues": queues })),
+        ))
     }
 }

@@ -91,9 +91,9 @@ impl JobRun {
     ) -> Result<String, NodeError> {
         let request = once.map(|once| hash_of(&once));
         let argument = hash_of(&argument);
-        if request.is_some_and(|request| {
-            *self.arguments.lock().entry(request).or_insert(argument) != argument
-        }) {
+        if let Some(request) = request
+            && *self.arguments.lock().entry(request).or_insert(argument) != argument
+        {
             return Err(ObjectError::Refused(Refusal::OnceReused).into());
         }
         if let Some(result) = request.and_then(|request| self.saved.result_of(request)) {
@@ -138,6 +138,8 @@ impl Queues {
         decode_stored_row(self.keys.strong().read(key).await?.as_ref())
     }
 
+    /// Enqueues a job on behalf of a running job. A named put that an earlier run has made returns
+    /// its saved id, and a put into a full group may use the group's reserve.
     pub(super) async fn put_from_job(
         &self,
         run: &JobRun,

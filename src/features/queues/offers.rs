@@ -45,7 +45,7 @@ pub(super) struct Offers {
     /// The layout version for which the window was filled. `None` forces a refill, as when the
     /// index was incomplete.
     layout: Option<u64>,
-    /// The store's count of repairs when the window was begun.
+    /// The store's count of repairs when the window was last reset.
     repairs: u64,
     homes: Homes,
 }
@@ -64,7 +64,8 @@ pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
     homes: Homes,
     /// Whether this node has built the whole `ready` index.
-    is_indexed_here: bool,
+    is_indexed_locally: bool,
+    /// When this cached value expires.
     until: SteadyTime,
 }
 
@@ -73,6 +74,7 @@ pub(super) struct Owners {
 type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 
 impl Queues {
+    /// Returns the owners of a queue, which are cached for [`OWNERS_CACHE_TTL`].
     pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
         let mut owners = queue.owners.lock();
         if owners.until <= SteadyTime::now() {
@@ -105,15 +107,16 @@ impl Queues {
             if replicas_min < leads.len() {
                 homes.clear();
             }
+
             let indexed = self
                 .store
                 .fields()
                 .built(&Index::new(queue.id, &due::time_index(READY_FIELD)));
-            let is_indexed_here = indexed == Partitions::ALL;
+            let is_indexed_locally = indexed == Partitions::ALL;
             *owners = Arc::new(Owners {
                 leads,
                 homes,
-                is_indexed_here,
+                is_indexed_locally,
                 until: SteadyTime::now() + OWNERS_CACHE_TTL,
             });
         }
@@ -122,7 +125,7 @@ impl Queues {
 
     /// The current times and the partitions for which this node is the first live owner, as input
     /// for the window.
-    fn moment(&self, queue: &Queue, now_ms: u64) -> OfferContext {
+    fn offer_context(&self, queue: &Queue, now_ms: u64) -> OfferContext {
         let leads = self
             .owners(queue)
             .leads
@@ -136,8 +139,8 @@ impl Queues {
         }
     }
 
-    /// The owner to ask first, according to the local replica. `None` if that does not show the
-    /// whole queue.
+    /// Returns the owner to which a take should send its first request, according to the local
+    /// replica. Returns `None` if that replica does not show the whole queue.
     pub(super) async fn preferred_owner(
         self: &Arc<Self>,
         queue: &Queue,
@@ -152,7 +155,7 @@ impl Queues {
         }
 
         // A window that waits for its index must not delay the offers of other owners.
-        if !owners.is_indexed_here {
+        if !owners.is_indexed_locally {
             return None;
         }
 
@@ -160,7 +163,7 @@ impl Queues {
         self.update_window(queue, &mut offers, now_ms).await.ok()?;
         let partition = offers
             .window
-            .preferred_partition(&self.moment(queue, now_ms))?;
+            .preferred_partition(&self.offer_context(queue, now_ms))?;
         owners
             .leads
             .iter()
@@ -176,7 +179,9 @@ impl Queues {
     ) -> Result<Offer, NodeError> {
         let mut offers = queue.offers.lock().await;
         self.update_window(queue, &mut offers, now_ms).await?;
-        Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
+        Ok(offers
+            .window
+            .offer(&self.offer_context(queue, now_ms), limit))
     }
 
     /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the
@@ -193,7 +198,7 @@ impl Queues {
             let waited_ms = time::millis(began.elapsed());
             let next_in_ms = offers
                 .window
-                .next_offer_in_ms(&self.moment(queue, from_ms + waited_ms));
+                .next_offer_in_ms(&self.offer_context(queue, from_ms + waited_ms));
             drop(offers);
 
             let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
@@ -215,16 +220,17 @@ impl Queues {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
-        let stored = value.and_then(|it| {
+        let stored = value.and_then(|value| {
             Some((
-                Head::decode(&it.live(0)?.1.0)?,
-                Tag::from_version(it.stamp, it.dot).0,
+                Head::decode(&value.live(0)?.1.0)?,
+                Tag::from_version(value.stamp, value.dot).0,
             ))
         });
 
-        let home = value
-            .filter(|_| is_ungrouped(key))
-            .and_then(|it| homes.get(&it.dot.actor.node));
+        let home = match value {
+            Some(value) if is_ungrouped(key) => homes.get(&value.dot.actor.node),
+            _ => None,
+        };
         Ok((
             Blob(key.to_vec().into()),
             home.copied().unwrap_or(index_key.partition()),
@@ -251,6 +257,7 @@ impl Queues {
         let repairs = self.store.damage().repairs();
         changed.keys.sort_unstable();
         changed.keys.dedup();
+
         if changed.has_gap
             || changed.keys.len() > CHANGES_MAX
             || offers.layout != layout
@@ -285,9 +292,9 @@ impl Queues {
             })
             .await?;
             offers.window.extend_to(end);
-            rows.into_iter().for_each(|(key, partition, stored)| {
-                offers.window.update_row(key, partition, stored)
-            });
+            for (key, partition, stored) in rows {
+                offers.window.update_row(key, partition, stored);
+            }
         }
         Ok(changed.more)
     }
@@ -296,18 +303,20 @@ impl Queues {
     /// being indexed, which has its own alarm and must not stop the rest of the queue.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
-        let until = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
+        let deadline = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
         loop {
-            match self.store.fields().built(&index) {
-                built if built == Partitions::ALL => return Ok(true),
-                built if !built.is_empty() && self.store.fields().failure().is_some() => {
-                    return Ok(false);
-                }
-                _ if SteadyTime::now() >= until => {
-                    return Err(NodeError::IndexBuilding(READY_FIELD.to_owned()));
-                }
-                _ => sleep(Duration::from_millis(10)).await,
+            let built = self.store.fields().built(&index);
+            if built == Partitions::ALL {
+                return Ok(true);
             }
+            if !built.is_empty() && self.store.fields().failure().is_some() {
+                return Ok(false);
+            }
+            if SteadyTime::now() >= deadline {
+                return Err(NodeError::IndexBuilding(READY_FIELD.to_owned()));
+            }
+
+            sleep(Duration::from_millis(10)).await;
         }
     }
 

@@ -64,22 +64,23 @@ fn invalid_cursor() -> NodeError {
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// Divides the list. It stays the same for all pages, so that no group is listed twice or left
-    /// out.
+    /// The ready time that divides the list into two parts. It stays the same for all pages, so
+    /// that no group is listed twice or left out.
     horizon_ms: u64,
-    is_beyond: bool,
+    /// Whether the cursor is in the second part, whose groups are ready from the horizon on.
+    is_beyond_horizon: bool,
     after: Option<Vec<u8>>,
 }
 
 impl WaitingCursor {
     fn parse(text: &str) -> Option<Self> {
-        let [horizon_ms, is_beyond, after] = *text.split('.').collect::<Vec<_>>() else {
+        let [horizon_ms, is_beyond_horizon, after] = *text.split('.').collect::<Vec<_>>() else {
             return None;
         };
         let after = Some(codec::from_base64url(after)?).filter(|after| !after.is_empty());
         Some(Self {
             horizon_ms: horizon_ms.parse().ok()?,
-            is_beyond: is_beyond.parse().ok()?,
+            is_beyond_horizon: is_beyond_horizon.parse().ok()?,
             after,
         })
     }
@@ -88,7 +89,7 @@ impl WaitingCursor {
         format!(
             "{}.{}.{}",
             self.horizon_ms,
-            self.is_beyond,
+            self.is_beyond_horizon,
             codec::base64url(self.after.as_deref().unwrap_or_default())
         )
     }
@@ -103,7 +104,7 @@ impl WaitingCursor {
             with_values: true,
             ..Query::default()
         };
-        if self.is_beyond {
+        if self.is_beyond_horizon {
             Query {
                 from: horizon,
                 ..all
@@ -130,7 +131,7 @@ impl JobSelection {
     /// key of `None` means all rows.
     fn parse(
         self,
-        order: JobCommand,
+        command: JobCommand,
     ) -> Result<(Option<String>, Option<String>, TargetJobs), NodeError> {
         match (self.id, self.group, self.all) {
             (Some(id), None, false) => {
@@ -146,10 +147,10 @@ impl JobSelection {
                 options::check_group(&group)?;
                 Ok((Some(group.clone()), Some(group), TargetJobs::All))
             }
-            _ if order == JobCommand::Cancel => Err(invalid(
+            _ if command == JobCommand::Cancel => Err(invalid(
                 "give either `id` or `group`; to cancel all jobs, remove the bucket",
             )),
-            _ if order == JobCommand::RetryNow => Err(invalid("give either `id` or `group`")),
+            _ if command == JobCommand::RetryNow => Err(invalid("give either `id` or `group`")),
             (None, None, true) => Ok((None, None, TargetJobs::All)),
             _ => Err(invalid("give exactly one of `id`, `group` and `all`")),
         }
@@ -186,8 +187,8 @@ impl Queues {
             || self.read_archived(queue, &id).await?.is_some())
     }
 
-    /// The groups whose names contain the phrase, and whether the search has ended before the last
-    /// group.
+    /// Returns the groups whose names contain the phrase, and whether the search stopped before the
+    /// last group.
     pub async fn find_groups(
         &self,
         queue: &Queue,
@@ -220,9 +221,9 @@ impl Queues {
         ))
     }
 
-    /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within
-    /// the longest back-off come first, from the one that is ready last, and then the later ones.
-    /// So neither a backlog nor jobs for later days hide those that keep failing.
+    /// Lists the live jobs of up to `limit` groups. The groups that become ready within the longest
+    /// back-off come first, the latest one first, and then the later groups. This way neither a
+    /// backlog nor jobs for later days hide the jobs that keep failing.
     pub async fn list_waiting_jobs(
         &self,
         queue: &Queue,
@@ -233,7 +234,7 @@ impl Queues {
             Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor)?,
             None => WaitingCursor {
                 horizon_ms: self.cluster.time_ms() + BACKOFF_MS_MAX,
-                is_beyond: false,
+                is_beyond_horizon: false,
                 after: None,
             },
         });
@@ -253,8 +254,8 @@ impl Queues {
                 });
                 break;
             }
-            cursor = (!position.is_beyond).then_some(WaitingCursor {
-                is_beyond: true,
+            cursor = (!position.is_beyond_horizon).then_some(WaitingCursor {
+                is_beyond_horizon: true,
                 after: None,
                 ..position
             });
@@ -329,26 +330,26 @@ impl Queues {
         &self,
         caller: &Caller,
         name: &str,
-        order: JobCommand,
+        command: JobCommand,
         selection: JobSelection,
     ) -> Result<JobsChanged, NodeError> {
-        let (group, key, which) = selection.parse(order)?;
+        let (group, key, target) = selection.parse(command)?;
         check_access(caller, Need::Data, name, group.as_deref())?;
         let queue = self.by_name(name).await?;
-        if order == JobCommand::RetryNow {
+        if command == JobCommand::RetryNow {
             Box::pin(self.control.require_level(caller, Level::FOUR)).await?;
         }
 
         // Cancels by programs are not audited, because they can be as frequent as puts. The audit
         // entry omits the group's name, which may be personal data.
-        if order != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
-            let (action, description) = match order {
+        if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
+            let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
                 JobCommand::Drop => (AuditAction::DeleteData, "drops dead jobs"),
                 JobCommand::Cancel => (AuditAction::DeleteData, "cancels jobs"),
                 JobCommand::RetryNow => (AuditAction::WriteData, "retries waiting jobs"),
             };
-            let scope_text = match which {
+            let scope_text = match target {
                 TargetJobs::One(job) => format!("job {}", String::from(job)),
                 TargetJobs::All => key.as_ref().map_or("all", |_| "one group").to_owned(),
             };
@@ -362,13 +363,15 @@ impl Queues {
         }
 
         let outcome = match key {
-            Some(key) => Box::pin(self.apply_to_row_and_archive(&queue, &key, order, which)).await,
-            None => Box::pin(self.apply_to_all_dead_jobs(&queue, order)).await,
+            Some(key) => {
+                Box::pin(self.apply_to_row_and_archive(&queue, &key, command, target)).await
+            }
+            None => Box::pin(self.apply_to_all_dead_jobs(&queue, command)).await,
         };
         match outcome {
             // A retry or drop takes several steps, so it may have been applied in part.
             Err(error)
-                if matches!(order, JobCommand::Retry | JobCommand::Drop)
+                if matches!(command, JobCommand::Retry | JobCommand::Drop)
                     && !matches!(error, NodeError::Corrupt { .. }) =>
             {
                 Err(NodeError::OutcomeUnknown {
@@ -383,14 +386,14 @@ impl Queues {
     async fn apply_to_all_dead_jobs(
         &self,
         queue: &Queue,
-        order: JobCommand,
+        command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
         let mut changed = JobsChanged::default();
         let archived_groups = self.groups_in_archive(queue).await?;
         for group in &archived_groups {
             changed.add(
                 &self
-                    .apply_to_row_and_archive(queue, group, order, TargetJobs::All)
+                    .apply_to_row_and_archive(queue, group, command, TargetJobs::All)
                     .await?,
             );
         }
@@ -412,12 +415,12 @@ impl Queues {
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
             let steps = keys.iter().map(|key| {
-                self.apply_command_step(queue, key, Step::Order(order, TargetJobs::All))
+                self.apply_command_step(queue, key, Step::Order(command, TargetJobs::All))
             });
-            try_join_all(steps)
-                .await?
-                .iter()
-                .for_each(|other| changed.add(other));
+            for step_changed in &try_join_all(steps).await? {
+                changed.add(step_changed);
+            }
+
             query.after = found.next;
             if query.after.is_none() {
                 return Ok(changed);

@@ -41,7 +41,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// One search in this many ignores the preferred owner, which a stale local replica may have named.
 /// It is prime, so that those searches begin at each owner in turn.
-const ROUND_ROBIN_EVERY: u64 = 17;
+const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
     pub group: Option<String>,
@@ -56,7 +56,9 @@ pub struct TakeOptions {
 
 impl TakeOptions {
     fn check(&self) -> Result<(), NodeError> {
-        self.group.as_deref().map_or(Ok(()), check_group)?;
+        if let Some(group) = self.group.as_deref() {
+            check_group(group)?;
+        }
         Ok(check_lease(self.lease_ms)?)
     }
 
@@ -108,7 +110,7 @@ impl Queues {
         options: &TakeOptions,
     ) -> Result<Vec<JobView>, NodeError> {
         options.check()?;
-        queue.asked_ms.store(
+        queue.last_poll_ms.store(
             self.cluster.wait_for_time().await?.now_ms,
             Ordering::Relaxed,
         );
@@ -116,11 +118,13 @@ impl Queues {
         let began = time::mono();
         while began.elapsed() < SEARCH_TIMEOUT {
             let keys = match &options.group {
-                Some(group) => Vec::from_iter(
-                    self.appears_ready(queue, group)
-                        .await?
-                        .then(|| group.clone()),
-                ),
+                Some(group) => {
+                    if self.appears_ready(queue, group).await? {
+                        vec![group.clone()]
+                    } else {
+                        Vec::new()
+                    }
+                }
                 None if options.wait >= POLL_WAIT
                     && queue.waiting_takes.load(Ordering::Relaxed) > 0 =>
                 {
@@ -136,6 +140,7 @@ impl Queues {
                     .await?
                 }
             };
+
             let jobs = self.lease(queue, options, &keys).await?;
             if keys.is_empty() || !jobs.is_empty() {
                 return Ok(jobs);
@@ -162,7 +167,7 @@ impl Queues {
         options: &TakeOptions,
     ) -> Result<Option<JobView>, NodeError> {
         options.check()?;
-        queue.asked_ms.store(
+        queue.last_poll_ms.store(
             self.cluster.wait_for_time().await?.now_ms,
             Ordering::Relaxed,
         );
@@ -174,6 +179,7 @@ impl Queues {
         let found = search.await.unwrap_or(Err(NodeError::TooSlow {
             budget: NEXT_SEARCH_TIMEOUT,
         }));
+
         let is_one_step = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
         let proposed = time::mono();
         let reply = self
@@ -219,8 +225,8 @@ impl Queues {
             return Ok(None);
         }
 
-        // Groups take turns, so the same group goes on only if no other is ready. A lagging replica
-        // may still offer the finished job's own row.
+        // Groups are served in rotation, so the same group continues only if no other is ready. A
+        // lagging replica may still offer the finished job's own row.
         for _ in 0..2 {
             match self
                 .candidates(queue, 1, true, &mut Vec::new())
@@ -266,12 +272,15 @@ impl Queues {
             Ok(Some(stored)) if self.cluster.is_serving() && self.keys.owns(&key) => Some(stored),
             _ => None,
         };
-        Ok(self
+        if self
             .time_until_ready(local.as_deref().and_then(cell::value))?
             .is_zero()
-            || self
-                .time_until_ready(self.keys.strong().read(&key).await?.as_ref())?
-                .is_zero())
+        {
+            return Ok(true);
+        }
+
+        let value = self.keys.strong().read(&key).await?;
+        Ok(self.time_until_ready(value.as_ref())?.is_zero())
     }
 
     /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts
@@ -299,6 +308,7 @@ impl Queues {
                 ended = &mut end => return ended.map(|()| Vec::new()),
                 keys = found => keys.map_err(|error| super::as_queue_error(&queue.name, error))?,
             };
+
             let jobs = Box::pin(self.lease(queue, options, &keys))
                 .await
                 .map_err(|error| super::as_queue_error(&queue.name, error))?;
@@ -311,12 +321,12 @@ impl Queues {
     /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand
     /// out.
     fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
-        let head = value
-            .and_then(|it| it.live(0))
-            .map(|(_, body)| Head::decode(&body.0).ok_or_else(corrupt_row_error));
-        let in_ms = head
-            .transpose()?
-            .and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
+        let Some((_, body)) = value.and_then(|value| value.live(0)) else {
+            return Ok(Duration::MAX);
+        };
+
+        let head = Head::decode(&body.0).ok_or_else(corrupt_row_error)?;
+        let in_ms = head.ready_in_ms(self.cluster.time_ms());
         Ok(in_ms.map_or(Duration::MAX, Duration::from_millis))
     }
 
@@ -341,6 +351,7 @@ impl Queues {
         }
     }
 
+    /// Waits until an owner offers ready rows, and returns up to `options.limit` of their keys.
     async fn wait_for_any(
         self: &Arc<Self>,
         queue: &Queue,
@@ -410,8 +421,8 @@ impl Queues {
     ) -> Result<Vec<String>, NodeError> {
         let view = self.control.view();
         let now_ms = self.cluster.time_ms();
-        let turn = queue.next_owner.fetch_add(1, Ordering::Relaxed);
-        let preferred = if turn.is_multiple_of(ROUND_ROBIN_EVERY) {
+        let search_number = queue.next_owner.fetch_add(1, Ordering::Relaxed);
+        let preferred = if search_number.is_multiple_of(ROUND_ROBIN_PERIOD) {
             None
         } else {
             self.preferred_owner(queue, now_ms).await
@@ -423,7 +434,7 @@ impl Queues {
             .keys()
             .map(|node| (!self.keys.strong().reaches(*node), *node))
             .collect();
-        let rotation = usize::try_from(turn).unwrap_or(0) % owners.len().max(1);
+        let rotation = usize::try_from(search_number).unwrap_or(0) % owners.len().max(1);
         owners.rotate_left(rotation);
         owners.sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred));
 
@@ -439,6 +450,7 @@ impl Queues {
             if responded.contains(&node) {
                 continue;
             }
+
             let request = QueueRequest::Offer {
                 now_ms,
                 limit: limit - keys.len(),
@@ -540,6 +552,7 @@ impl Queues {
                     },
                     1,
                 );
+
                 // The lease runs while the take commits, which can take seconds.
                 let lease_end_ms = time::millis(proposed.saturating_duration_since(options.began))
                     + options.lease_ms;

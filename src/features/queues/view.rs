@@ -19,7 +19,7 @@ use ringfort_proto::queue::step::LeasedJob;
 #[schemars(rename = "JobPut")]
 pub struct PutJobResponse {
     pub id: String,
-    /// An earlier put with the same `Idempotency-Key` has made this job.
+    /// Whether an earlier put with the same `Idempotency-Key` has already created this job.
     pub duplicate: bool,
 }
 

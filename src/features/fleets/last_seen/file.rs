@@ -11,12 +11,14 @@ use ringfort_base::codec;
 
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"devices";
-/// Far above a page of the longest ids. It keeps a damaged length from exhausting the memory.
+/// This limit keeps a damaged length from exhausting the memory. It is far above the size of a page
+/// with the longest ids.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) type Page = (String, Vec<(String, Contact)>);
+/// A fleet's name, and some of its device ids with their contacts.
+pub(super) type ContactPage = (String, Vec<(String, Contact)>);
 
-pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
+pub(super) fn write_page(file: &mut impl Write, page: &ContactPage) -> io::Result<()> {
     let sealed = codec::seal(VERSION, CONTEXT, page);
     file.write_all(
         &u32::try_from(sealed.len())
@@ -26,9 +28,9 @@ pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
     file.write_all(&sealed)
 }
 
-/// Returns `None` at the end of the file. After the inner error, the next page may still be
-/// readable.
-pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result<Page>>> {
+/// Reads the next page, or returns `None` at the end of the file. The inner error means that only
+/// this page is damaged, and the next one may still be readable.
+pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result<ContactPage>>> {
     if file.fill_buf()?.is_empty() {
         return Ok(None);
     }

@@ -13,7 +13,7 @@ const CONTEXT: &[u8] = b"removed devices";
 
 pub(super) struct Removals {
     path: PathBuf,
-    /// Fleets and ids, the oldest first.
+    /// The fleet and id of each removed device, the oldest first.
     devices: Vec<(String, String)>,
 }
 
@@ -37,7 +37,7 @@ impl Removals {
     }
 
     pub(super) fn ids_in(&self, fleet: &str) -> BTreeSet<&str> {
-        let in_fleet = self.devices.iter().filter(|(of, _)| of == fleet);
+        let in_fleet = self.devices.iter().filter(|(name, _)| name == fleet);
         in_fleet.map(|(_, id)| id.as_str()).collect()
     }
 

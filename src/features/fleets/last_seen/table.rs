@@ -11,13 +11,14 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub const DEVICES_MAX: usize = 2_000_000;
 /// A device counts as active for this long after a request.
 pub const ACTIVE_S: u32 = 15 * 60;
-/// A device is forgotten after this many days on which the node ran without hearing from it.
+/// A device is forgotten after this many days on which the node ran without a request from it.
 /// Counting days of uptime keeps a wrong clock from emptying the table.
 const IDLE_DAYS_MAX: u8 = 180;
 /// Counts are exact up to this many devices. Beyond that their standard error is 3 %.
 const SAMPLE_SIZE: usize = 1024;
 
-/// Why a device's request was refused. Stored: variants are appended, never reordered.
+/// Why a device's request was refused. It is stored on disk, so variants must be appended and never
+/// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     Blocked,
@@ -34,7 +35,8 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// The time of the request, or 0 if the device was shut out. Such a device is never active.
+    /// The time of the request, or 0 if the device was blocked or its token was refused. Such a
+    /// device is never active.
     pub fn admitted_at_s(self) -> u32 {
         if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) {
             0
@@ -45,7 +47,7 @@ impl Contact {
 }
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct ContactTable {
     fleets: BTreeMap<String, FleetTable>,
 }
 
@@ -77,7 +79,8 @@ pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_S)).contains(&at_s)
 }
 
-/// Orders the contacts that several nodes have of one device. The greatest is the last.
+/// Ranks the contacts that several nodes have of one device; the latest has the highest rank. A
+/// time far in the future comes from a wrong clock, and ranks lowest.
 pub fn recency(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_S) {
         0
@@ -90,7 +93,7 @@ fn hash(fleet: &str, id: &str) -> u64 {
     xxh3_64_with_seed(id.as_bytes(), xxh3_64(fleet.as_bytes()))
 }
 
-impl Table {
+impl ContactTable {
     pub(super) fn len(&self) -> usize {
         self.fleets.values().map(|fleet| fleet.contacts.len()).sum()
     }
@@ -141,6 +144,7 @@ impl Table {
         let Some(contact) = table.contacts.get_mut(id) else {
             return;
         };
+
         contact.idle_days = contact.idle_days.saturating_add(1);
         if contact.idle_days > IDLE_DAYS_MAX {
             self.remove(fleet, id);
@@ -229,6 +233,7 @@ impl Sample {
             limit,
             ..Self::default()
         };
+
         for (hash, at_s) in samples.into_iter().flat_map(|sample| sample.at_s_by_hash) {
             let known = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
             union.insert(hash, known.max(recency(at_s, now_s)));
@@ -253,10 +258,10 @@ impl Sample {
 
 #[cfg(test)]
 mod tests {
-    use super::{Contact, IDLE_DAYS_MAX, Sample, Table, is_active};
+    use super::{Contact, ContactTable, IDLE_DAYS_MAX, Sample, is_active};
 
-    fn table(ids: std::ops::Range<u32>, at_s: u32) -> Table {
-        let mut table = Table::default();
+    fn table(ids: std::ops::Range<u32>, at_s: u32) -> ContactTable {
+        let mut table = ContactTable::default();
         ids.for_each(|id| {
             table.insert(
                 "f",
@@ -272,7 +277,7 @@ mod tests {
         table
     }
 
-    fn counts(tables: &[Table]) -> (u64, u64) {
+    fn counts(tables: &[ContactTable]) -> (u64, u64) {
         let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
         let recent = Sample::union(
             tables
