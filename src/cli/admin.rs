@@ -131,21 +131,24 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             ttl,
         } => {
             let scopes = choice("--scope", scopes)?;
-            let document = CreateTokenRequest {
+            let request = CreateTokenRequest {
                 name: name.clone(),
                 scopes,
                 only: only.clone(),
                 ttl: ttl.clone(),
             };
-            let made = client.tell(Method::POST, "/v1/tokens", &document).await?;
-            output::answer(&made, as_json, |made: CreatedToken| {
-                output::line(made.token);
+            let created = client
+                .request_with_body(Method::POST, "/v1/tokens", &request)
+                .await?;
+
+            output::answer(&created, as_json, |created: CreatedToken| {
+                output::line(created.token);
                 output::note("this token is shown once and kept nowhere; store it now");
             })?;
-            output::warnings(&read::<CreatedToken>(&made)?.warnings);
+            output::warnings(&read::<CreatedToken>(&created)?.warnings);
         }
         TokenCommand::Ls => output::answer(
-            &client.ask(Method::GET, "/v1/tokens").await?,
+            &client.request(Method::GET, "/v1/tokens").await?,
             as_json,
             print_tokens,
         )?,
@@ -155,6 +158,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
                 .iter()
                 .find(|it| it.name == *token || it.id.to_string() == *token);
             let found = found.ok_or_else(|| Failure::not_found("token", token))?;
+
             output::answer(&json!(found), as_json, |token| {
                 print_tokens(Tokens {
                     tokens: vec![token],
@@ -163,7 +167,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
         }
         TokenCommand::Rm { token } => {
             client
-                .ask(
+                .request(
                     Method::DELETE,
                     &format!("/v1/tokens/{}", escape(token.as_bytes())),
                 )
@@ -176,14 +180,14 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
 
 fn print_tokens(Tokens { tokens }: Tokens) {
     let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
-    print_fields(tokens, &head, |it| {
+    print_fields(tokens, &head, |token| {
         (
-            it.id,
-            it.name,
-            it.scopes,
-            cell(&it.only.join(",")),
-            it.made,
-            it.expires,
+            token.id,
+            token.name,
+            token.scopes,
+            cell(&token.only.join(",")),
+            token.made,
+            token.expires,
         )
     });
 }
@@ -198,37 +202,44 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             no_password,
         } => {
             if find_user(client, name).await?.is_some() {
-                let way = "`ringfort user passwd` gives it another password";
+                let advice = "`ringfort user passwd` gives it another password";
                 return Err(Failure::new(
                     Exit::Usage,
-                    format!("there is a user `{name}` already; {way}; nothing was changed"),
+                    format!("there is a user `{name}` already; {advice}; nothing was changed"),
                 ));
             }
-            let password = (!no_password)
-                .then(|| read_password(password_file.as_ref()))
-                .transpose()?;
-            let document = PutUserRequest {
+
+            let password = if *no_password {
+                None
+            } else {
+                Some(read_password(password_file.as_ref())?)
+            };
+            let request = PutUserRequest {
                 password,
                 scopes: choice("--scope", scopes)?,
-                groups: groups.as_deref().map(trimmed),
+                groups: groups.as_deref().map(trimmed_names),
             };
-            client.tell(Method::PUT, &path(name), &document).await?;
+            client
+                .request_with_body(Method::PUT, &user_path(name), &request)
+                .await?;
             output::note(format_args!("user {name} is there"));
         }
         UserCommand::Passwd {
             name,
             password_file,
         } => {
-            let document = PutUserRequest {
+            let request = PutUserRequest {
                 password: Some(read_password(password_file.as_ref())?),
                 scopes: None,
                 groups: None,
             };
-            client.tell(Method::PUT, &path(name), &document).await?;
+            client
+                .request_with_body(Method::PUT, &user_path(name), &request)
+                .await?;
             output::note(format_args!("user {name} has a new password"));
         }
         UserCommand::Ls => output::answer(
-            &client.ask(Method::GET, "/v1/users").await?,
+            &client.request(Method::GET, "/v1/users").await?,
             as_json,
             print_users,
         )?,
@@ -255,26 +266,28 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 .as_ref()
                 .map(|file| read_password(Some(file)))
                 .transpose()?;
-            let document = PutUserRequest {
+            let request = PutUserRequest {
                 password,
                 scopes: choice("--scope", scopes)?,
-                groups: groups.as_deref().map(trimmed),
+                groups: groups.as_deref().map(trimmed_names),
             };
-            let response = client.tell(Method::PUT, &path(name), &document).await?;
+            let response = client
+                .request_with_body(Method::PUT, &user_path(name), &request)
+                .await?;
             output::answer(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));
             })?;
         }
         UserCommand::Rm { name } => {
-            client.ask(Method::DELETE, &path(name)).await?;
+            client.request(Method::DELETE, &user_path(name)).await?;
             output::note(format_args!("user {name} is removed"));
         }
-        UserCommand::Link { name, ttl } => link(client, name, ttl, as_json).await?,
+        UserCommand::Link { name, ttl } => print_sign_in_link(client, name, ttl, as_json).await?,
     }
     Ok(())
 }
 
-fn trimmed(names: &[String]) -> Vec<String> {
+fn trimmed_names(names: &[String]) -> Vec<String> {
     names
         .iter()
         .map(|name| name.trim().to_owned())
@@ -291,34 +304,34 @@ fn print_users(Users { users }: Users) {
     print_fields(
         users,
         &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"],
-        |it| {
-            let password = if it.single_sign_on {
+        |user| {
+            let password = if user.single_sign_on {
                 "single sign-on".to_owned()
             } else {
-                it.password.to_string()
+                user.password.to_string()
             };
             (
-                it.name,
-                it.scopes,
-                it.made,
+                user.name,
+                user.scopes,
+                user.made,
                 password,
-                it.sessions,
-                it.groups,
+                user.sessions,
+                user.groups,
             )
         },
     );
 }
 
-async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
+async fn print_sign_in_link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
     let request = SignInLinkRequest {
         user: name.to_owned(),
         ttl: Some(ttl.to_owned()),
     };
-    let CreatedSignInLink { url, expires, .. } = read(
-        &client
-            .tell(Method::POST, "/v1/sign-in-links", &request)
-            .await?,
-    )?;
+    let response = client
+        .request_with_body(Method::POST, "/v1/sign-in-links", &request)
+        .await?;
+    let CreatedSignInLink { url, expires, .. } = read(&response)?;
+
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
     } else {
@@ -333,21 +346,23 @@ async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
 /// Runs `ringfort claim-code`.
 ///
 /// # Errors
-/// Of the node or the way to it; [`Exit::NoInput`] where there is a user already.
+/// Fails if the request fails, and with [`Exit::NoInput`] if the cluster already has a user.
 pub async fn claim_code(client: &Client, as_json: bool) -> Done {
-    let document = client.ask(Method::GET, "/v1/claim-code").await?;
+    let response = client.request(Method::GET, "/v1/claim-code").await?;
     if as_json {
-        output::json(&document);
+        output::json(&response);
         return Ok(());
     }
+
     let ClaimCodeResponse {
         code: Some(code),
         url,
-    } = read(&document)?
+    } = read(&response)?
     else {
         let message = "this cluster has a user already, so there is no code; `ringfort user link NAME` signs one in";
         return Err(Failure::new(Exit::NoInput, message));
     };
+
     let page = if url.is_empty() { "the console" } else { &url };
     output::line(code);
     output::note(format_args!(
@@ -356,11 +371,12 @@ pub async fn claim_code(client: &Client, as_json: bool) -> Done {
     Ok(())
 }
 
-fn path(name: &str) -> String {
+fn user_path(name: &str) -> String {
     format!("/v1/users/{}", escape(name.as_bytes()))
 }
 
-/// Never from an argument: those are readable by every process of the machine.
+/// Reads a password from a file, standard input or a prompt. It is never an argument, because every
+/// process of the machine can read those.
 fn read_password(file: Option<&PathBuf>) -> Result<String, Failure> {
     let line = match file {
         Some(path) => secret::read(path)?.reveal().clone(),

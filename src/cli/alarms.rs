@@ -28,11 +28,11 @@ pub enum AlarmsCommand {
 }
 
 pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Global) -> Done {
-    let response = client.ask(Method::GET, "/v1/alarms").await?;
+    let response = client.request(Method::GET, "/v1/alarms").await?;
     let (response, in_full) = match command {
         None | Some(AlarmsCommand::Ls) => (response, global.verbose),
         Some(AlarmsCommand::Show { code }) => {
-            (json!(select(output::read(&response)?, code)?), true)
+            (json!(select_by_code(output::read(&response)?, code)?), true)
         }
     };
     if global.json {
@@ -52,7 +52,7 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
             .into_iter()
             .map(|alarm| row(&members, alarm))
             .collect();
-        let none = if unanswered.is_empty() {
+        let empty_message = if unanswered.is_empty() {
             "no alarm is active"
         } else {
             "the machines that answered have no alarm"
@@ -61,7 +61,7 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
             rows,
             ["SEVERITY", "CODE", "MACHINE", "SINCE", "CAUSE"],
             |row| row,
-            none,
+            empty_message,
         );
     }
 
@@ -74,7 +74,7 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     Ok(())
 }
 
-fn select(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
+fn select_by_code(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
     all.alarms.retain(|reported| reported.alarm.code == code);
 
     if !all.alarms.is_empty() {

@@ -1,6 +1,6 @@
 //! `ringfort alone NAME -- COMMAND`: of all machines that run this line, one runs the command. It
-//! waits for its turn, renews the lease while the command runs, and stops the command before the
-//! lease ends. `guard` makes sure of the last part.
+//! waits for the task's lease, renews the lease while the command runs, and stops the command
+//! before the lease ends. The `guard` process enforces that deadline.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -37,12 +37,12 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// How long one question for the turn waits. A longer one could win the turn after this process was
-/// killed.
-const ASK_EVERY: Duration = Duration::from_millis(300);
-/// A node answers within this time also during an election.
+/// How long one request for the lease waits. A longer request could win the lease after this
+/// process was killed.
+const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A node responds within this time even during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// These ask for the end; the others are only passed on.
+/// These signals stop the command. [`OTHER_SIGNALS`] are only forwarded to it.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 const OTHER_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
 
@@ -60,7 +60,7 @@ pub struct AloneArguments {
 
 /// The right to run the command.
 #[derive(Debug, Clone, Copy)]
-struct Turn {
+struct Lease {
     fence: u64,
     /// The end of the lease.
     until: BootTime,
@@ -68,111 +68,125 @@ struct Turn {
 
 /// Why the command ended.
 #[derive(Debug, Clone, Copy, Default)]
-struct Causes {
+struct StopCauses {
     was_signalled: bool,
-    lost_turn: bool,
+    lost_lease: bool,
 }
 
 /// Runs `ringfort alone`; returns the exit status of the command.
 ///
 /// # Errors
-/// The node refuses for a reason that waiting does not mend, or no process can be started.
+/// Fails if the node refuses for a permanent reason, or if no process can be started.
 pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Failure> {
     let failed = |error| Failure::io("running the command", &error);
     if let Some(status) = guard::process::run_role(arguments).await.map_err(failed)? {
         return Ok(status);
     }
+
     let name = &arguments.name;
     let usage = |error: TaskError| Failure::new(Exit::Usage, error.to_string());
     state::check_name(name).map_err(usage)?;
-    let patience_ms = duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(usage)?;
+    let timeout_ms = duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(usage)?;
+
     let random = rng::nonzero_u64().map_err(failed)?;
-    let life =
-        Life::new(&format!("{name}-{:06x}", random >> 40), patience_ms, random).map_err(usage)?;
+    let session =
+        Life::new(&format!("{name}-{:06x}", random >> 40), timeout_ms, random).map_err(usage)?;
     let mut signals = Signals::listen().map_err(failed)?;
     let mut task = TaskClient {
         global,
         name,
-        life,
+        session,
         connection: None,
         last_message: String::new(),
     };
+
     loop {
         let (mut guard, mut tail) = Guard::spawn(name).await.map_err(failed)?;
-        let Some(turn) = task.await_turn(&mut signals).await? else {
+        let Some(lease) = task.await_lease(&mut signals).await? else {
             return Ok(Exit::Ok.code());
         };
-        task.say(&format!("starting the command with fence {}", turn.fence));
-        let ran = run(arguments, &mut task, &mut guard, &mut signals, turn).await;
-        // What the command left behind ends before another machine begins.
+
+        task.print_message(&format!("starting the command with fence {}", lease.fence));
+        let result = run_command(arguments, &mut task, &mut guard, &mut signals, lease).await;
+        // Processes that the command left behind must end before another machine starts.
         guard.kill().await;
-        let (status, causes) = ran.map_err(failed)?;
-        let (outcome, note) = match causes {
-            Causes {
-                was_signalled: true,
-                ..
-            } => (Outcome::Ok, format!("stopped on request ({status})")),
-            Causes {
-                lost_turn: true, ..
-            } => (
-                Outcome::Unknown,
-                "stopped: the task was paused, or the cluster was out of reach".to_owned(),
-            ),
-            Causes { .. } => (
-                if status.success() {
-                    Outcome::Ok
-                } else {
-                    Outcome::Failed
-                },
-                status.to_string(),
-            ),
-        };
-        // A slow reader must not keep the turn from the next machine.
+
+        let (status, causes) = result.map_err(failed)?;
+        let (outcome, note) = describe_end(status, causes);
+
+        // A slow reader of the output must not delay the next machine's lease.
         let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
-        let loss = tail.loss().filter(|_| outcome == Outcome::Ok);
-        let (outcome, note) = loss.map_or((outcome, note), |loss| (Outcome::Failed, loss));
-        task.report(turn, outcome, &tail.append_to(&note)).await;
-        if causes.was_signalled || !causes.lost_turn {
+        let (outcome, note) = match tail.loss() {
+            Some(loss) if outcome == Outcome::Ok => (Outcome::Failed, loss),
+            Some(_) | None => (outcome, note),
+        };
+        task.report(lease, outcome, &tail.append_to(&note)).await;
+
+        if causes.was_signalled || !causes.lost_lease {
             let loss = tokio::select! {
                 biased;
                 () = tail.drain() => tail.loss(),
                 _ = signals.next() => Some("a signal came before all output of the command was read".to_owned()),
             };
-            if let Some(loss) = loss.filter(|_| status.success()) {
+            if let Some(loss) = loss
+                && status.success()
+            {
                 return Err(Failure::new(Exit::Io, loss));
             }
+
+            // A shell reports death by a signal as 128 plus the signal's number.
             let code = status.code().or_else(|| Some(128 + status.signal()?));
             return Ok(code
                 .and_then(|code| u8::try_from(code).ok())
                 .unwrap_or(u8::MAX));
         }
-        task.say(&format!("the command was {note}"));
+
+        task.print_message(&format!("the command was {note}"));
     }
 }
 
-/// Runs the command until it ends, by itself or with the lease.
-async fn run(
+/// Returns the outcome and the note that the task's ledger records for an ended command.
+fn describe_end(status: ExitStatus, causes: StopCauses) -> (Outcome, String) {
+    if causes.was_signalled {
+        (Outcome::Ok, format!("stopped on request ({status})"))
+    } else if causes.lost_lease {
+        (
+            Outcome::Unknown,
+            "stopped: the task was paused, or the cluster was out of reach".to_owned(),
+        )
+    } else if status.success() {
+        (Outcome::Ok, status.to_string())
+    } else {
+        (Outcome::Failed, status.to_string())
+    }
+}
+
+/// Runs the command and renews its lease. Stops the command on a stop signal, or when the lease is
+/// about to end.
+async fn run_command(
     arguments: &AloneArguments,
     task: &mut TaskClient<'_>,
     guard: &mut Guard,
     signals: &mut Signals,
-    turn: Turn,
-) -> std::io::Result<(ExitStatus, Causes)> {
+    lease: Lease,
+) -> std::io::Result<(ExitStatus, StopCauses)> {
     guard
-        .start(arguments.command.clone(), turn.fence, turn.until)
+        .start(arguments.command.clone(), lease.fence, lease.until)
         .await?;
+
     let grace = task.grace();
-    let until = Cell::new(turn.until);
+    let until = Cell::new(lease.until);
     let is_fenced = Cell::new(false);
-    let mut renewing = Box::pin(task.renew(turn.fence, &until));
-    let mut causes = Causes::default();
+    let mut renewing = Box::pin(task.renew(lease.fence, &until));
+    let mut causes = StopCauses::default();
+
     loop {
         tokio::select! {
             status = guard.command_status() => {
-                // The guard may have killed it while this process stood still.
-                causes.lost_turn |= BootTime::now() >= guard.until();
+                // The guard may have killed the command while this process was suspended.
+                causes.lost_lease |= BootTime::now() >= guard.until();
                 // A shell ends at the signal, while the program that it started still shuts down.
-                if causes.was_signalled || causes.lost_turn {
+                if causes.was_signalled || causes.lost_lease {
                     guard.await_descendants().await;
                 }
                 return Ok((status, causes));
@@ -184,28 +198,30 @@ async fn run(
                 guard.signal_command(signal).await;
             },
             () = &mut renewing, if !is_fenced.get() => is_fenced.set(true),
-            // Timers stand while the machine sleeps, and the lease does not.
+            // Timers pause while the machine sleeps, but the lease does not, so poll.
             () = sleep(TASK_POLL / 2) => {}
         }
+
         let now = BootTime::now();
-        if !causes.lost_turn {
+        if !causes.lost_lease {
             let is_guarded = now < guard.until() && guard.extend(until.get()).await.is_ok();
             if !is_guarded || is_fenced.get() || now + grace >= until.get() {
-                causes.lost_turn = true;
+                causes.lost_lease = true;
                 guard.signal_all(Signal::TERM).await;
             }
         }
+
         if now >= guard.until() {
             guard.abort().await;
         }
     }
 }
 
-/// Talks to the node about one task.
+/// Sends the requests for one task to the node.
 struct TaskClient<'a> {
     global: &'a Global,
     name: &'a str,
-    life: Life,
+    session: Life,
     connection: Option<Connection>,
     last_message: String,
 }
@@ -213,133 +229,148 @@ struct TaskClient<'a> {
 impl TaskClient<'_> {
     /// The time between SIGTERM and the end of the lease.
     fn grace(&self) -> Duration {
-        Duration::from_millis(self.life.patience_ms / 5)
+        Duration::from_millis(self.session.patience_ms / 5)
     }
 
-    fn say(&mut self, message: &str) {
-        self.say_once(message, message);
+    fn print_message(&mut self, message: &str) {
+        self.print_once(message, message);
     }
 
     /// Prints a message unless the last one had the same `identity`.
-    fn say_once(&mut self, identity: &str, message: &str) {
+    fn print_once(&mut self, identity: &str, message: &str) {
         if self.last_message != identity {
             output::note(format_args!("ringfort alone {}: {message}", self.name));
             identity.clone_into(&mut self.last_message);
         }
     }
 
-    async fn post(&mut self, rest: &str, document: Option<Value>) -> Result<Option<Turn>, Failure> {
-        let sent = BootTime::now();
+    /// Sends one request for the task, and returns the lease if the response has one.
+    async fn post(
+        &mut self,
+        action: &str,
+        document: Option<Value>,
+    ) -> Result<Option<Lease>, Failure> {
+        let sent_at = BootTime::now();
         let request = async {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
-                // Looked for each time: at boot this service may start before Ringfort.
+                // The node is looked up for each new connection, because at boot this service may
+                // start before Ringfort.
                 None => {
                     connect::connect(self.global, &RunArguments::default().load()?)?
                         .open()
                         .await?
                 }
             };
-            let path = format!("/v1/tasks/{}/{rest}", self.name);
+
+            let path = format!("/v1/tasks/{}/{action}", self.name);
             let body = document.map(|it| it.to_string()).unwrap_or_default();
-            let answer = connection
+            let response = connection
                 .send(Method::POST, &path, &[], full_body(body))
                 .await?
                 .json()
                 .await?;
             self.connection = Some(connection);
-            let lease: Option<LeaseView> = read(&answer)?;
-            Ok(lease.map(|it| Turn {
-                fence: it.fence,
-                until: sent + Duration::from_millis(it.good_for_ms),
+
+            let lease: Option<LeaseView> = read(&response)?;
+            Ok(lease.map(|view| Lease {
+                fence: view.fence,
+                until: sent_at + Duration::from_millis(view.good_for_ms),
             }))
         };
-        let answered = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
-        answered.unwrap_or_else(|_late| {
+
+        let result = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
+        result.unwrap_or_else(|_late| {
             Err(Failure::new(Exit::Unavailable, "Ringfort does not answer"))
         })
     }
 
-    /// None where a signal asks for the end first.
-    async fn await_turn(&mut self, signals: &mut Signals) -> Result<Option<Turn>, Failure> {
-        let take = format!(
+    /// Waits for the lease. Returns `None` if a stop signal arrives first.
+    async fn await_lease(&mut self, signals: &mut Signals) -> Result<Option<Lease>, Failure> {
+        let take_action = format!(
             "take?as={}&create=always&wait={}ms",
-            self.life,
-            ASK_EVERY.as_millis()
+            self.session,
+            ACQUIRE_POLL_INTERVAL.as_millis()
         );
         loop {
-            let pause = sleep(ASK_EVERY);
-            let answer = self.post(&take, None).await;
+            let pause = sleep(ACQUIRE_POLL_INTERVAL);
+            let response = self.post(&take_action, None).await;
+
             if signals
                 .next()
                 .now_or_never()
                 .is_some_and(|signal| STOP_SIGNALS.contains(&signal))
             {
-                if let Ok(Some(turn)) = answer {
-                    self.report(turn, Outcome::Ok, "not started: stopped on request")
+                if let Ok(Some(lease)) = response {
+                    self.report(lease, Outcome::Ok, "not started: stopped on request")
                         .await;
                 }
                 return Ok(None);
             }
-            match answer {
-                Ok(Some(turn)) if BootTime::now() + 2 * self.grace() < turn.until => {
-                    return Ok(Some(turn));
+
+            match response {
+                Ok(Some(lease)) if BootTime::now() + 2 * self.grace() < lease.until => {
+                    return Ok(Some(lease));
                 }
-                Ok(Some(turn)) => {
+                Ok(Some(lease)) => {
                     self.report(
-                        turn,
+                        lease,
                         Outcome::Failed,
                         "not started: its turn reached it too late",
                     )
                     .await
                 }
-                Ok(None) => self.say("waiting: the command runs elsewhere, or the task is paused"),
-                // A task that was removed a moment ago is made again by the next request.
+                Ok(None) => {
+                    self.print_message("waiting: the command runs elsewhere, or the task is paused")
+                }
+                // If the task was just removed, the next request creates it again.
                 Err(failure) if is_temporary(&failure) || failure.has_code("no_such_task") => {
-                    self.say_once(failure.identity(), &format!("waiting: {}", failure.message));
+                    self.print_once(failure.identity(), &format!("waiting: {}", failure.message));
                 }
                 Err(failure) => return Err(failure),
             }
+
             pause.await;
         }
     }
 
-    /// Moves the end of the lease until the node refuses.
+    /// Keeps extending `until` by heartbeats. Returns when the node refuses one.
     async fn renew(&mut self, fence: u64, until: &Cell<BootTime>) {
-        // At least once a second, so that a pause takes effect soon.
-        let every = Duration::from_millis((self.life.patience_ms / 10).min(1000));
+        // Renew at least once a second, so that pausing the task takes effect soon.
+        let interval = Duration::from_millis((self.session.patience_ms / 10).min(1000));
         loop {
             match self
                 .post("beat", Some(json!(TaskHeartbeat { fence })))
                 .await
             {
-                Ok(turn) => {
-                    until.set(
-                        until
-                            .get()
-                            .max(turn.map_or(BootTime::ZERO, |turn| turn.until)),
-                    );
-                    sleep(every).await;
+                Ok(lease) => {
+                    if let Some(lease) = lease {
+                        until.set(until.get().max(lease.until));
+                    }
+                    sleep(interval).await;
                 }
                 Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,
-                Err(failure) => return self.say_once(failure.identity(), &failure.message),
+                Err(failure) => return self.print_once(failure.identity(), &failure.message),
             }
         }
     }
 
-    /// Gives the turn back. Where that fails, the others take it after the patience.
-    async fn report(&mut self, turn: Turn, outcome: Outcome, note: &str) {
+    /// Reports the outcome, which releases the lease. If the request fails, another machine gets
+    /// the lease after the heartbeat timeout.
+    async fn report(&mut self, lease: Lease, outcome: Outcome, note: &str) {
         let report = json!(TaskReport {
-            fence: turn.fence,
+            fence: lease.fence,
             outcome: outcome.name().into(),
             note: Some(note.into())
         });
+
         // The kept connection may be one that the node has closed.
         self.connection = None;
         let _unreported = self.post("done", Some(report)).await;
     }
 }
 
+/// Whether a retry of the failed request may succeed.
 pub(crate) fn is_temporary(failure: &Failure) -> bool {
     matches!(
         failure.exit,
@@ -347,7 +378,7 @@ pub(crate) fn is_temporary(failure: &Failure) -> bool {
     )
 }
 
-/// The signals that are passed on.
+/// Listens for the signals that are forwarded to the command.
 struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
@@ -368,10 +399,10 @@ impl Signals {
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let came = self.0.iter_mut().find_map(|(signal, stream)| {
+            let received = self.0.iter_mut().find_map(|(signal, stream)| {
                 stream.poll_recv(context).is_ready().then_some(*signal)
             });
-            came.map_or(Poll::Pending, Poll::Ready)
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }

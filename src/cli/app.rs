@@ -157,7 +157,7 @@ pub async fn run(
             apply(&client()?, file, flags, as_json).await
         }
         AppCommand::Status | AppCommand::Show { object: None } => output::answer(
-            &client()?.ask(Method::GET, "/v1/app").await?,
+            &client()?.request(Method::GET, "/v1/app").await?,
             as_json,
             print_status,
         ),
@@ -168,13 +168,13 @@ pub async fn run(
                 "/v1/app/start"
             };
             output::answer(
-                &client()?.ask(Method::POST, path).await?,
+                &client()?.request(Method::POST, path).await?,
                 as_json,
                 print_status,
             )
         }
         AppCommand::Rollback => output::answer(
-            &client()?.ask(Method::POST, "/v1/app/rollback").await?,
+            &client()?.request(Method::POST, "/v1/app/rollback").await?,
             as_json,
             print_status,
         ),
@@ -196,7 +196,7 @@ pub async fn run(
                 "The app stops answering devices, and its earlier versions are forgotten.",
                 "remove",
             )?;
-            client()?.ask(Method::DELETE, "/v1/app").await?;
+            client()?.request(Method::DELETE, "/v1/app").await?;
             output::note(
                 "the app is removed, and its tasks, sources and consumers are paused; its data stays",
             );
@@ -231,7 +231,7 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
     let Plan {
         revision,
         changes,
-        notes: known,
+        notes: planned_notes,
         ..
     } = read(&planned)?;
     if !yes && !changes.is_empty() {
@@ -254,10 +254,11 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
              notes,
              ..
          }| {
-            notes
-                .iter()
-                .filter(|note| !known.contains(note))
-                .for_each(output::line);
+            for note in &notes {
+                if !planned_notes.contains(note) {
+                    output::line(note);
+                }
+            }
             output::line(format_args!("{name} {version} is in force"));
         },
     )
@@ -349,20 +350,20 @@ fn print_status(status: AppStatus) {
     if let Some(url) = status.pages.as_ref().and_then(|pages| pages.url.as_ref()) {
         output::line(format_args!("Its pages are at {url}"));
     }
-    if let Some(why) = &status.rolled_back {
-        output::line(format_args!("Rolled back {why}"));
+    if let Some(reason) = &status.rolled_back {
+        output::line(format_args!("Rolled back {reason}"));
     }
 
-    let row = |it: &AppMachineStatus| {
-        let counts = [it.calls, it.failures, it.restarts].map(units::count);
+    let row = |machine: &AppMachineStatus| {
+        let counts = [machine.calls, machine.failures, machine.restarts].map(units::count);
         let names = [
-            it.machine.clone(),
-            it.version.clone().unwrap_or_else(|| "-".to_owned()),
+            machine.machine.clone(),
+            machine.version.clone().unwrap_or_else(|| "-".to_owned()),
         ];
         names
             .into_iter()
             .chain(counts)
-            .chain([units::latency(it.mean_us())])
+            .chain([units::latency(machine.mean_us())])
             .collect()
     };
     let head = [
@@ -421,13 +422,13 @@ fn print_status(status: AppStatus) {
 fn print_handlers_timers_and_servers(status: &AppStatus) {
     let exports = status.exports();
     if exports.iter().any(|export| export.name != "fetch") {
-        let row = |it: &HandlerStats| {
+        let row = |handler: &HandlerStats| {
             vec![
-                it.name.clone(),
-                units::count(it.calls),
-                units::count(it.failures),
-                units::latency(it.mean_us()),
-                units::latency(it.longest_us),
+                handler.name.clone(),
+                units::count(handler.calls),
+                units::count(handler.failures),
+                units::latency(handler.mean_us()),
+                units::latency(handler.longest_us),
             ]
         };
         let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"]
@@ -483,33 +484,33 @@ pub(crate) fn format_log_line(
 }
 
 async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
-    let mut last = LogView::default();
+    let mut previous = LogView::default();
     loop {
         let page: LogView = client
-            .get(&format!("/v1/app/logs?after={}", last.next))
+            .get(&format!("/v1/app/logs?after={}", previous.next))
             .await?;
-        for silent in page
+        for unanswered in page
             .unanswered
             .iter()
-            .filter(|it| !last.unanswered.contains(it))
+            .filter(|it| !previous.unanswered.contains(it))
         {
             output::note(format_args!(
                 "{} is left out: {}",
-                silent.machine, silent.why
+                unanswered.machine, unanswered.why
             ));
         }
-        page.lines.iter().for_each(|line| {
-            output::line(if as_json {
-                json!(line).to_string()
+        for line in &page.lines {
+            if as_json {
+                output::line(json!(line).to_string());
             } else {
-                format_log_line(line)
-            })
-        });
+                output::line(format_log_line(line));
+            }
+        }
 
         if !follow {
             return Ok(());
         }
-        last = page;
+        previous = page;
         tokio::time::sleep(LOG_POLL_INTERVAL).await;
     }
 }

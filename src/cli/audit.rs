@@ -1,5 +1,5 @@
-//! `ringfort audit`: who changed what, with every hash checked here and not only where the entries
-//! are kept.
+//! `ringfort audit`: lists who changed what. The command verifies every hash itself, so it need not
+//! trust the node that keeps the entries.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
 use ringfort_proto::access::audit::{AuditEntryView, Chain};
 
-/// Between two questions for new entries.
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+/// The pause between two requests for new entries.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `ringfort audit`.
 #[derive(Args, Debug)]
@@ -34,17 +34,18 @@ pub struct AuditArguments {
     after: u64,
 }
 
-/// Where the walk along the chain has come to; nothing is known before the first entry.
-struct Walk {
+/// Reads an audit chain page by page, and verifies its hashes.
+struct ChainVerifier {
     chain: Chain,
     after: u64,
+    /// The last verified position, or `None` if none is known yet.
     last: Option<AuditPosition>,
 }
 
 /// Runs `ringfort audit`.
 ///
 /// # Errors
-/// Of the node or the way to it; [`Exit::CheckFailed`] where the chain does not hold.
+/// Fails if a request fails, and with [`Exit::CheckFailed`] if the chain is broken.
 pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -> Done {
     let chain = if arguments.access {
         Chain::Access
@@ -53,19 +54,22 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
     } else {
         Chain::All
     };
-    let mut walk = Walk {
+
+    let mut verifier = ChainVerifier {
         chain,
         after: arguments.after,
         last: None,
     };
-    let entries = walk.on(client).await?;
+    let entries = verifier.read_to_head(client).await?;
+
     if arguments.follow {
         print(&entries, as_json);
         loop {
-            tokio::time::sleep(FOLLOW_EVERY).await;
-            print(&walk.on(client).await?, as_json);
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+            print(&verifier.read_to_head(client).await?, as_json);
         }
     }
+
     if as_json {
         output::json(&json!({ "verified": true, "entries": entries }));
     } else {
@@ -78,17 +82,18 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
     Ok(())
 }
 
-impl Walk {
-    /// All entries from here to the head, every one checked against the one before.
-    async fn on(&mut self, client: &Client) -> Result<Vec<AuditEntryView>, Failure> {
-        let mut all = Vec::new();
+impl ChainVerifier {
+    /// Returns all entries up to the head of the chain, each verified against its predecessor.
+    async fn read_to_head(&mut self, client: &Client) -> Result<Vec<AuditEntryView>, Failure> {
+        let mut entries = Vec::new();
         loop {
             let page: AuditPage = client.get(&self.path()).await?;
-            let start = self.start(&page)?;
-            self.check(start, &page)?;
-            all.extend(page.entries);
+            let predecessor = self.predecessor(&page)?;
+            self.check(predecessor, &page)?;
+
+            entries.extend(page.entries);
             if page.next.is_none() {
-                return Ok(all);
+                return Ok(entries);
             }
         }
     }
@@ -97,8 +102,8 @@ impl Walk {
         format!("/v1/audit?chain={}&after={}", self.chain.name(), self.after)
     }
 
-    /// What the first entry of a page must follow, where that is known.
-    fn start(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
+    /// Returns the position that the first entry of a page must follow, if it is known.
+    fn predecessor(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
         match self.last.take() {
             Some(last) if last.seq < page.anchor.seq => Err(Failure::new(
                 Exit::CheckFailed,
@@ -111,14 +116,14 @@ impl Walk {
             Some(last) => Ok(Some(last)),
             None if self.after <= page.anchor.seq => {
                 if page.anchor.seq > 0 {
-                    let longer = match self.chain {
+                    let hint = match self.chain {
                         Chain::All => {
                             "; those of users, tokens and scopes are kept longer: `ringfort audit --access`"
                         }
                         Chain::Access | Chain::Sessions => "",
                     };
                     output::note(format_args!(
-                        "entries up to {} are not kept any more{longer}",
+                        "entries up to {} are not kept any more{hint}",
                         page.anchor.seq
                     ));
                 }
@@ -131,7 +136,7 @@ impl Walk {
         }
     }
 
-    fn check(&mut self, start: Option<AuditPosition>, page: &AuditPage) -> Done {
+    fn check(&mut self, predecessor: Option<AuditPosition>, page: &AuditPage) -> Done {
         let broken = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,
@@ -140,9 +145,11 @@ impl Walk {
                 ),
             )
         };
-        let mut last = start;
+
+        let mut last = predecessor;
         for entry in &page.entries {
-            // Behind a number of the user's choice the first entry says itself what it follows.
+            // After a number that the user chose, no earlier hash is known, so the first entry's
+            // own `prev` is trusted.
             let (seq, hash) = last
                 .as_ref()
                 .map_or((self.after, &entry.prev), |last| (last.seq, &last.hash));
@@ -154,6 +161,7 @@ impl Walk {
                 hash: entry.hash.clone(),
             });
         }
+
         let at_end = page.next.is_none();
         match &last {
             Some(last) if at_end && (last.seq, &last.hash) != (page.head.seq, &page.head.hash) => {
@@ -173,6 +181,7 @@ fn print(entries: &[AuditEntryView], as_json: bool) {
             output::line(serde_json::to_string(entry).unwrap_or_default());
             continue;
         }
+
         let from = entry
             .from
             .map(|from| format!(" from {from}"))

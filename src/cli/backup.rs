@@ -1,4 +1,4 @@
-//! `ringfort backup` and `ringfort restore`: everything in the cluster as one file, and back.
+//! `ringfort backup` saves everything in the cluster as one file, and `ringfort restore` loads it.
 
 pub(crate) mod progress;
 
@@ -87,11 +87,11 @@ pub struct RestoreArguments {
 pub async fn run(client: &Client, command: Option<&BackupsCommand>, as_json: bool) -> Done {
     match command {
         None | Some(BackupsCommand::Ls) => list(client, as_json).await,
-        Some(BackupsCommand::Create(arguments)) => make(client, arguments).await,
+        Some(BackupsCommand::Create(arguments)) => create(client, arguments).await,
     }
 }
 
-pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
+pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
     if let Some(verb @ ("ls" | "list" | "create")) = arguments.to.to_str() {
         output::warnings(&[format!(
             "writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?"
@@ -107,6 +107,7 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
             "the backup is encrypted to `backup_key`; `ringfort restore --key FILE` opens it",
         );
     }
+
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
             let name = backup::name_of(
@@ -121,6 +122,7 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
         }
         to => to.to_owned(),
     };
+
     let receiving = Receiving {
         path: "/v1/backup",
         file: &file,
@@ -131,22 +133,24 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     transfer::receive(client, receiving).await
 }
 
-/// The decrypted backup, and the public keys of the key file if it was encrypted.
-fn open(
+/// Returns the decrypted backup, and the public keys of the key file if it was encrypted.
+fn open_decrypted(
     RestoreArguments { file, key, .. }: &RestoreArguments,
 ) -> Result<(Source, Vec<String>), Failure> {
     let key = key
         .as_deref()
         .map(|key| secret::read_whole(key, PEM_BYTES_MAX))
         .transpose()?;
-    let bad = |why: String| {
+    let bad_data = |reason: String| {
         Failure::new(
             Exit::BadData,
-            format!("{}: {why}; nothing was sent", file.display()),
+            format!("{}: {reason}; nothing was sent", file.display()),
         )
     };
-    let opened =
-        |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
+    let decrypt = |source: Source| {
+        encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad_data)
+    };
+
     let source = Source::open(file).map_err(|mut failure| {
         if file.parent() == Some(Path::new("")) && !file.exists() {
             failure.message +=
@@ -154,16 +158,18 @@ fn open(
         }
         failure
     })?;
+
     let mut len = source.len;
     if key.is_some() && len.is_some() {
-        // A first pass finds damage before anything is sent, and the length.
-        let copied = io::copy(&mut opened(Source::open(file)?)?.reader, &mut io::sink());
-        len = Some(copied.map_err(|error| bad(error.to_string()))?);
+        // A first pass measures the decrypted length, and finds damage before anything is sent.
+        let copied = io::copy(&mut decrypt(Source::open(file)?)?.reader, &mut io::sink());
+        len = Some(copied.map_err(|error| bad_data(error.to_string()))?);
     }
+
     let encryption::Decrypted {
         reader,
         public_keys,
-    } = opened(source)?;
+    } = decrypt(source)?;
     Ok((Source { reader, len }, public_keys))
 }
 
@@ -176,10 +182,9 @@ async fn list(client: &Client, as_json: bool) -> Done {
     } = client.get("/v1/backups").await?;
     let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
     if let Ok(S3Backups { failure, notes, .. }) = &s3 {
-        failure
-            .iter()
-            .chain(notes)
-            .for_each(|note| output::note(format_args!("S3: {note}")));
+        for note in failure.iter().chain(notes) {
+            output::note(format_args!("S3: {note}"));
+        }
     }
 
     let s3 = s3.map(|list| list.backups);
@@ -196,10 +201,11 @@ async fn list(client: &Client, as_json: bool) -> Done {
         .flatten()
         .flatten()
         .map(|it| (place(it.of_this_cluster), &it.at, it.bytes, &it.name));
-    let local = machines.iter().flat_map(|on| {
-        on.backups
+    let local = machines.iter().flat_map(|machine| {
+        machine
+            .backups
             .iter()
-            .map(|it| (&*on.machine, &it.at, it.bytes, &it.name))
+            .map(|it| (&*machine.machine, &it.at, it.bytes, &it.name))
     });
     let rows: Vec<_> = in_s3.chain(local).collect();
     if !rows.is_empty() {
@@ -213,6 +219,7 @@ async fn list(client: &Client, as_json: bool) -> Done {
             "no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings",
         );
     }
+
     coverage
         .iter()
         .for_each(|coverage| output::note(&coverage.text));
@@ -226,25 +233,26 @@ async fn list(client: &Client, as_json: bool) -> Done {
             "automatic backups leave out the values of {bucket}"
         ));
     }
-    for on in &machines {
-        on.default_space
-            .iter()
-            .for_each(|space| output::note(format_args!("{}: {}", on.machine, space.summary())));
-        on.failure
-            .iter()
-            .for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
-        on.running
-            .iter()
-            .for_each(|job| output::note(format_args!("{} is {}", on.machine, job.summary())));
+    for machine in &machines {
+        if let Some(space) = &machine.default_space {
+            output::note(format_args!("{}: {}", machine.machine, space.summary()));
+        }
+        if let Some(reason) = &machine.failure {
+            output::note(format_args!("{}: {reason}", machine.machine));
+        }
+        for job in &machine.running {
+            output::note(format_args!("{} is {}", machine.machine, job.summary()));
+        }
     }
-    unanswered
-        .iter()
-        .for_each(|it| output::note(format_args!("{}: {}", it.machine, it.why)));
+    for missing in &unanswered {
+        output::note(format_args!("{}: {}", missing.machine, missing.why));
+    }
+
     s3.map(drop)
 }
 
-/// The path and the body of the request.
-fn from_list(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
+/// Returns the path and the body of a request to restore a backup that `ringfort backups` lists.
+fn request_for_listed_backup(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     let request = RestoreRequest {
         replace: arguments.replace,
         promote: arguments.promote,
@@ -279,10 +287,11 @@ fn from_list(arguments: &RestoreArguments) -> Result<(String, Source), Failure> 
     ))
 }
 
-fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
+fn request_for_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     let without = arguments.without.join(",");
-    let (source, public_keys) = open(arguments)?;
+    let (source, public_keys) = open_decrypted(arguments)?;
     let encrypted_to = public_keys.join(",");
+
     let query = [
         ("replace", arguments.replace.then_some("true")),
         ("promote", arguments.promote.then_some("true")),
@@ -301,12 +310,15 @@ fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> 
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
     let (path, source) = if arguments.s3 || arguments.listed {
-        from_list(arguments)?
+        request_for_listed_backup(arguments)?
     } else {
-        from_file(arguments)?
+        request_for_file(arguments)?
     };
+
     let target = arguments.called.as_ref().or(arguments.bucket.as_ref());
-    if let Some(name) = target.filter(|_| arguments.replace) {
+    if arguments.replace
+        && let Some(name) = target
+    {
         prompt::confirm(
             &format!("This discards all changes of bucket `{name}` since the backup."),
             name,
@@ -335,6 +347,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     if as_json {
         output::json(&report);
     }
+
     let RestoreReport {
         made,
         buckets,
@@ -351,15 +364,18 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         buckets.join(", ")
     ));
     if arguments.bucket.is_none() {
-        let many = |count, one| format!("{count} {one}{}", if count == 1 { "" } else { "s" });
+        let pluralize =
+            |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         output::note(format_args!(
             "{} and {} are back",
-            many(users, "user"),
-            many(tokens, "token")
+            pluralize(users, "user"),
+            pluralize(tokens, "token")
         ));
     }
-    kept.iter()
-        .for_each(|name| output::note(format_args!("{name} was there already and stays as it is")));
+
+    for name in &kept {
+        output::note(format_args!("{name} was there already and stays as it is"));
+    }
     if expired > 0 {
         output::note(format_args!(
             "{expired} values were left out, as their time is over"
@@ -369,16 +385,16 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     Ok(())
 }
 
-/// `ringfort promote`.
+/// Runs `ringfort promote`.
 pub async fn promote(client: &Client, as_json: bool) -> Done {
     if prompt::can_ask() && client.get::<Status>("/v1/status").await?.restored_copy {
-        let what = "This cluster will run the site's tasks, call its servers and upload backups. The site that made the \
+        let warning = "This cluster will run the site's tasks, call its servers and upload backups. The site that made the \
             backup must no longer run.";
-        prompt::confirm(what, "promote")?;
+        prompt::confirm(warning, "promote")?;
     }
 
     output::answer(
-        &client.ask(Method::POST, "/v1/promote").await?,
+        &client.request(Method::POST, "/v1/promote").await?,
         as_json,
         |Promotion { was_copy }| {
             output::note(if was_copy {

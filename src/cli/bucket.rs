@@ -68,7 +68,7 @@ pub struct DefinitionArguments {
     class: Option<String>,
     /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for
     /// more; it cannot change later
-    #[arg(long = "field", value_name = "NAME=strong", value_parser = field)]
+    #[arg(long = "field", value_name = "NAME=strong", value_parser = parse_field)]
     fields: Vec<(String, String)>,
     /// `prefix` stores all keys with the same text before the first `/` together, such as the
     /// readings of one device, so that a list of them is fast. It cannot change later [default:
@@ -77,17 +77,17 @@ pub struct DefinitionArguments {
     partition_by: Option<String>,
 }
 
-fn field(given: &str) -> Result<(String, String), &'static str> {
-    let parts = given
+fn parse_field(text: &str) -> Result<(String, String), &'static str> {
+    let parts = text
         .rsplit_once('=')
-        .filter(|(_, how)| ["strong", "merged"].contains(how));
+        .filter(|(_, kind)| ["strong", "merged"].contains(kind));
     parts
-        .map(|(name, how)| (name.to_owned(), how.to_owned()))
+        .map(|(name, kind)| (name.to_owned(), kind.to_owned()))
         .ok_or("write it as balance=strong")
 }
 
 impl DefinitionArguments {
-    fn document(&self) -> Result<PutBucketRequest, Failure> {
+    fn to_request(&self) -> Result<PutBucketRequest, Failure> {
         let fields: BTreeMap<_, _> = self.fields.iter().cloned().collect();
         Ok(PutBucketRequest {
             kind: self.kind.clone(),
@@ -115,19 +115,23 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             );
             vec![
                 client
-                    .create(&path(&arguments.name), &arguments.document()?, warning)
+                    .create(&path(&arguments.name), &arguments.to_request()?, warning)
                     .await?,
             ]
         }
         BucketCommand::Set(arguments) => {
-            client.ask(Method::GET, &path(&arguments.name)).await?;
+            client.request(Method::GET, &path(&arguments.name)).await?;
             vec![
                 client
-                    .tell(Method::PUT, &path(&arguments.name), &arguments.document()?)
+                    .request_with_body(
+                        Method::PUT,
+                        &path(&arguments.name),
+                        &arguments.to_request()?,
+                    )
                     .await?,
             ]
         }
-        BucketCommand::Show { name } => vec![client.ask(Method::GET, &path(name)).await?],
+        BucketCommand::Show { name } => vec![client.request(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
             if prompt::can_ask() && may_have_values(client, name).await? {
@@ -136,7 +140,8 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
                     name,
                 )?;
             }
-            client.ask(Method::DELETE, &path(name)).await?;
+
+            client.request(Method::DELETE, &path(name)).await?;
             if replace::is_staging_bucket(name) {
                 output::note(
                     "the restore is given up, and the bucket that it was to replace keeps its content",
@@ -147,10 +152,11 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             return Ok(());
         }
     };
-    output::answer(&buckets.into(), as_json, show)
+
+    output::answer(&buckets.into(), as_json, print_buckets)
 }
 
-/// False only for a bucket that is known to be empty or missing.
+/// Returns false only for a bucket that is known to be empty, missing or being restored.
 async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
     let kind = match client.get::<BucketView>(&path(name)).await {
         Err(failure) if failure.has_code("no_such_bucket") => return Ok(false),
@@ -164,11 +170,12 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         ("kv", "keys")
     };
     let page = client
-        .ask(
+        .request(
             Method::GET,
             &format!("/v1/{route}/{}?limit=1", escape(name.as_bytes())),
         )
         .await;
+
     let is_empty = |page: Value| {
         page.get(rows)
             .and_then(Value::as_array)
@@ -178,21 +185,22 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
     Ok(!page.is_ok_and(is_empty))
 }
 
-fn show(buckets: Vec<BucketView>) {
+fn print_buckets(buckets: Vec<BucketView>) {
     print_fields(
         buckets.iter().collect(),
         &["NAME", "KIND", "N", "R", "W", "TTL"],
-        |it| {
+        |bucket| {
             (
-                &it.name,
-                &it.kind,
-                it.n,
-                it.r,
-                it.w,
-                it.ttl.as_deref().map(shortened),
+                &bucket.name,
+                &bucket.kind,
+                bucket.n,
+                bucket.r,
+                bucket.w,
+                bucket.ttl.as_deref().map(format_ttl),
             )
         },
     );
+
     for bucket in buckets.iter().filter(|it| !it.partition_by.is_key()) {
         output::line(format_args!("{} is partitioned by prefix", bucket.name));
     }
@@ -206,26 +214,26 @@ fn show(buckets: Vec<BucketView>) {
     }
 }
 
-/// A lifetime in the largest unit that says it whole, as it can be typed again.
-fn shortened(ttl: &str) -> String {
+/// Formats a TTL in the largest unit that divides it, so that a user can type it again.
+fn format_ttl(ttl: &str) -> String {
     units::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), units::short_duration)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::shortened;
+    use super::format_ttl;
 
     #[test]
     fn a_lifetime_is_shown_as_somebody_would_type_it() {
-        let of = [
+        let cases = [
             ("2592000000ms", "30d"),
             ("90000000ms", "25h"),
             ("90000ms", "90s"),
             ("1500ms", "1500ms"),
             ("0ms", "0ms"),
         ];
-        for (ttl, shown) in of.into_iter().chain([("none", "none")]) {
-            assert_eq!(shortened(ttl), shown);
+        for (ttl, shown) in cases.into_iter().chain([("none", "none")]) {
+            assert_eq!(format_ttl(ttl), shown);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `ringfort bundle`: all that is known of the cluster in one file for the vendor's support, and
-//! what support does with it.
+//! `ringfort bundle`: collects the cluster's diagnostics in one file for the vendor's support, and
+//! unpacks such a file.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
@@ -35,12 +35,12 @@ pub enum BundleCommand {
         /// Print this file
         file: Option<String>,
         #[command(flatten)]
-        choice: Choice,
+        choice: BundleSelection,
     },
     /// Make one and send it to your vendor, to `support_url`, `support_mail` or the hub
     Send {
         #[command(flatten)]
-        choice: Choice,
+        choice: BundleSelection,
         /// Mail only this part again, where it did not arrive
         #[arg(long, value_name = "NUMBER", requires = "id")]
         part: Option<usize>,
@@ -82,7 +82,7 @@ pub enum MailCommand {
 }
 
 pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
-    client.ask(Method::POST, "/v1/mail/test").await?;
+    client.request(Method::POST, "/v1/mail/test").await?;
     output::line("The relay took the mail.");
     Ok(())
 }
@@ -94,12 +94,12 @@ pub struct CreateArguments {
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
-    choice: Choice,
+    choice: BundleSelection,
 }
 
 /// Which bundle.
 #[derive(Args, Debug)]
-pub struct Choice {
+pub struct BundleSelection {
     /// Take this one, which `preview` has shown, and make no new one
     #[arg(long, conflicts_with_all = ["small", "hide_names"])]
     id: Option<String>,
@@ -112,7 +112,7 @@ pub struct Choice {
     hide_names: bool,
 }
 
-/// Runs the commands of `ringfort bundle` that ask a machine.
+/// Runs the subcommands of `ringfort bundle` that need a node.
 pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> Done {
     match command {
         BundleCommand::Create(arguments) => create(client, arguments, as_json).await,
@@ -126,16 +126,19 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
         }
         BundleCommand::History => history(client, as_json).await,
         BundleCommand::Summary { .. } => client
-            .ask(Method::GET, "/v1/hub/summary")
+            .request(Method::GET, "/v1/hub/summary")
             .await
             .map(|it| output::json(&it)),
-        // It asks nobody.
+        // `open` needs no node, so `dispatch` runs it.
         BundleCommand::Open { .. } => Ok(()),
     }
 }
 
-/// The bundle that is meant; a new one where none is named.
-pub(crate) async fn chosen(client: &Client, choice: &Choice) -> Result<BundleView, Failure> {
+/// Returns the bundle that `--id` names, or creates a new one.
+pub(crate) async fn find_or_create(
+    client: &Client,
+    choice: &BundleSelection,
+) -> Result<BundleView, Failure> {
     let Some(id) = &choice.id else {
         output::note("asking all machines ...");
         let options = BundleOptions {
@@ -144,38 +147,47 @@ pub(crate) async fn chosen(client: &Client, choice: &Choice) -> Result<BundleVie
         };
         return output::read(
             &client
-                .tell(Method::POST, "/v1/debug/bundle", &options)
+                .request_with_body(Method::POST, "/v1/debug/bundle", &options)
                 .await?,
         );
     };
-    let kept: Bundles = client.get("/v1/debug/bundles").await?;
+
+    let stored: Bundles = client.get("/v1/debug/bundles").await?;
     let missing = || {
         Failure::new(
             Exit::NoInput,
             format!("this machine does not keep bundle {id}; make a new one"),
         )
     };
-    kept.bundles
+    stored
+        .bundles
         .into_iter()
         .find(|bundle| bundle.id == *id)
         .ok_or_else(missing)
 }
 
-async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Option<&Path>) -> Done {
-    let made = chosen(client, choice).await?;
-    let id = &made.id;
+async fn send(
+    client: &Client,
+    choice: &BundleSelection,
+    part: Option<usize>,
+    copy: Option<&Path>,
+) -> Done {
+    let bundle = find_or_create(client, choice).await?;
+    let id = &bundle.id;
     if let Some(copy) = copy {
         download(client, id, copy).await?;
     }
-    keep_names(&made, copy)?;
+    save_pseudonyms(&bundle, copy)?;
+
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client
-        .ask(
+        .request(
             Method::POST,
             &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes())),
         )
         .await?;
-    let say = if copy.is_some_and(user_file::is_stdout) {
+
+    let print = if copy.is_some_and(user_file::is_stdout) {
         output::note
     } else {
         output::line
@@ -189,7 +201,7 @@ async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Optio
         .as_ref()
         .map(|it| format!(" to {}", it.to))
         .unwrap_or_default();
-    say(format!("bundle {id} is on its way{to}"));
+    print(format!("bundle {id} is on its way{to}"));
     if sends_to.is_some_and(|it| !it.is_vendor) {
         output::note(
             "no support address is set, so it goes to those who get alarms; set `support_mail` or `support_url`",
@@ -203,38 +215,41 @@ async fn history(client: &Client, as_json: bool) -> Done {
     if as_json {
         output::json(&json!({ "history": history }));
     } else {
-        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |it| {
-            (it.at, it.by, it.from, it.what)
+        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |entry| {
+            (entry.at, entry.by, entry.from, entry.what)
         });
     }
     Ok(())
 }
 
 async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
-    let made = chosen(client, &arguments.choice).await?;
-    let id = &made.id;
+    let bundle = find_or_create(client, &arguments.choice).await?;
+    let id = &bundle.id;
     let path = arguments.output.clone().unwrap_or_else(|| {
         PathBuf::from(format!(
             "ringfort-{id}.{}",
-            if made.encrypted { "zip.age" } else { "zip" }
+            if bundle.encrypted { "zip.age" } else { "zip" }
         ))
     });
+
     download(client, id, &path).await?;
-    keep_names(&made, Some(&path))?;
+    save_pseudonyms(&bundle, Some(&path))?;
+
     if user_file::is_stdout(&path) {
         return Ok(());
     }
     if as_json {
-        output::json(&json!({ "file": path.to_string_lossy(), "bundle": made }));
+        output::json(&json!({ "file": path.to_string_lossy(), "bundle": bundle }));
         return Ok(());
     }
+
     output::line(path.display());
     output::note("unpack it and open report.html in a browser, or send it to your vendor as it is");
     Ok(())
 }
 
 async fn download(client: &Client, id: &str, to: &Path) -> Done {
-    let answer = client
+    let response = client
         .send(
             Method::GET,
             &format!("/v1/debug/bundles/{}", escape(id.as_bytes())),
@@ -242,24 +257,27 @@ async fn download(client: &Client, id: &str, to: &Path) -> Done {
             full_body(""),
         )
         .await?;
-    write_new(to, &answer.bytes().await?)
+    write_new(to, &response.bytes().await?)
 }
 
-/// Writes what the pseudonyms stand for, where there are any: without it nobody understands the
-/// vendor's answer.
-pub(crate) fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
-    if made.names.is_empty() {
+/// Saves the table of pseudonyms, if the bundle has any. Without it the site cannot understand the
+/// vendor's reply.
+pub(crate) fn save_pseudonyms(bundle: &BundleView, beside: Option<&Path>) -> Done {
+    if bundle.names.is_empty() {
         return Ok(());
     }
+
     let stem = beside
         .filter(|path| !user_file::is_stream(path))
         .map(|path| path.with_extension(""));
-    let stem = stem.unwrap_or_else(|| format!("ringfort-{}", made.id).into());
+    let stem = stem.unwrap_or_else(|| format!("ringfort-{}", bundle.id).into());
     let names = user_file::with_suffix(&stem, ".names.json");
-    let table = json!(made.names).to_string();
-    if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
+
+    let table = json!(bundle.names).to_string();
+    if !fs::read_to_string(&names).is_ok_and(|stored| stored == table) {
         write_new(&names, table.as_bytes())?;
     }
+
     output::note(format_args!(
         "{} says what the pseudonyms stand for: keep it here",
         names.display()
@@ -271,16 +289,22 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     user_file::write_new_secret(path, bytes).map_err(|error| Failure::io(path.display(), &error))
 }
 
-async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: bool) -> Done {
-    let made = chosen(client, choice).await?;
+async fn preview(
+    client: &Client,
+    choice: &BundleSelection,
+    file: Option<&str>,
+    as_json: bool,
+) -> Done {
+    let bundle = find_or_create(client, choice).await?;
     output::note(format_args!(
         "with `--id {}`, preview, create and send take this same bundle",
-        made.id
+        bundle.id
     ));
+
     if let Some(file) = file {
         let path = format!(
             "/v1/debug/bundles/{}?file={}",
-            escape(made.id.as_bytes()),
+            escape(bundle.id.as_bytes()),
             escape(file.as_bytes())
         );
         let bytes = client
@@ -290,35 +314,37 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
             .await?;
         return output::raw(&bytes).map_err(|error| Failure::io("standard output", &error));
     }
+
     if as_json {
-        output::json(&json!(made));
+        output::json(&json!(bundle));
     } else {
-        print_fields(made.files, &["FILE", "BYTES", "MISSING"], |it| {
-            (it.path, it.bytes, it.missing)
+        print_fields(bundle.files, &["FILE", "BYTES", "MISSING"], |entry| {
+            (entry.path, entry.bytes, entry.missing)
         });
     }
     Ok(())
 }
 
-/// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a
-/// look whether it is what was packed.
+/// Runs `ringfort bundle open`. Unpacks only the files that the bundle's manifest lists, after
+/// verifying their checksums.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
-    let paths = in_order(paths)
-        .map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
+    let paths = sort_parts(paths)
+        .map_err(|reason| Failure::new(Exit::BadData, format!("{reason}; nothing was unpacked")))?;
     let Some(path) = paths.first() else {
         return Ok(());
     };
-    let bad = |reason: String| {
+    let bad_data = |reason: String| {
         Failure::new(
             Exit::BadData,
             format!("{}: {reason}; nothing was unpacked", path.display()),
         )
     };
+
     // Some browsers unpack a download.
     let mut zip = if path.is_dir() {
         None
     } else {
-        Some(archive(&paths, key, bad)?)
+        Some(open_archive(&paths, key, bad_data)?)
     };
     let mut read = |name: &str| {
         let mut bytes = Vec::new();
@@ -332,11 +358,13 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
             }
         };
         read.map(|_| bytes)
-            .map_err(|error| bad(format!("{name}: {error}")))
+            .map_err(|error| bad_data(format!("{name}: {error}")))
     };
+
     let listing = read("manifest.json")?;
     let manifest: Value =
-        serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
+        serde_json::from_slice(&listing).map_err(|error| bad_data(error.to_string()))?;
+
     let mut files = vec![("manifest.json".to_owned(), listing)];
     for listed in manifest
         .pointer("/files")
@@ -345,42 +373,49 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         .flatten()
     {
         let name = shown(listed.get("path"));
-        let wanted = shown(listed.get("sha256"));
-        if wanted.is_empty() {
+        let expected_sha256 = shown(listed.get("sha256"));
+        if expected_sha256.is_empty() {
             continue;
         }
-        let changed = || bad(format!("{name} is not what was packed"));
+
+        let changed = || bad_data(format!("{name} is not what was packed"));
         if name.split('/').any(|part| ["", ".", ".."].contains(&part)) {
             return Err(changed());
         }
+
         let bytes = read(&name)?;
-        let sum: String = checksum::sha256(&[&bytes])
+        let actual_sha256: String = checksum::sha256(&[&bytes])
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        if sum != wanted {
+        if actual_sha256 != expected_sha256 {
             return Err(changed());
         }
         files.push((name, bytes));
     }
+
     let to = output.map_or_else(|| directory_for(path), Path::to_owned);
-    for (name, bytes) in files.into_iter().filter(|_| zip.is_some() || to != *path) {
-        let file = to.join(name);
-        user_file::write_with_directories(&file, &bytes)
-            .map_err(|error| Failure::io(file.display(), &error))?;
+    let is_already_unpacked = zip.is_none() && to == *path;
+    if !is_already_unpacked {
+        for (name, bytes) in files {
+            let file = to.join(name);
+            user_file::write_with_directories(&file, &bytes)
+                .map_err(|error| Failure::io(file.display(), &error))?;
+        }
     }
-    show(&to.join("report.html"));
+
+    show_report(&to.join("report.html"));
     Ok(())
 }
 
-fn archive(
+fn open_archive(
     parts: &[PathBuf],
     key: Option<&Path>,
-    bad: impl Fn(String) -> Failure,
+    bad_data: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
-    let bytes = read_plain(parts, key, &bad)?;
+    let bytes = read_plain(parts, key, &bad_data)?;
     ZipArchive::new(Cursor::new(bytes))
-        .map_err(|error| bad(format!("this is no whole bundle ({error})")))
+        .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
 }
 
 /// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and
@@ -388,7 +423,7 @@ fn archive(
 fn read_plain(
     parts: &[PathBuf],
     key: Option<&Path>,
-    bad: impl Fn(String) -> Failure,
+    bad_data: impl Fn(String) -> Failure,
 ) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     for path in parts {
@@ -398,26 +433,30 @@ fn read_plain(
             .and_then(|mut content| content.read_to_end(&mut plain))
         {
             Ok(_) => bytes.extend(plain),
-            Err(error) if bytes.is_empty() => return Err(bad(error.to_string())),
+            Err(error) if bytes.is_empty() => return Err(bad_data(error.to_string())),
             // A later part may begin like gzip by chance.
             Err(_) => bytes.extend(&part),
         }
     }
-    if let Some(advice) = compressed::advice(&bytes).filter(|_| !bytes.starts_with(b"PK")) {
-        return Err(bad(advice));
+
+    if let Some(advice) = compressed::advice(&bytes)
+        && !bytes.starts_with(b"PK")
+    {
+        return Err(bad_data(advice));
     }
+
     let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
-    if let Some(key) = key.filter(|_| !is_plain) {
+    if !is_plain && let Some(key) = key {
         bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes)
-            .map_err(&bad)?;
+            .map_err(&bad_data)?;
     }
     if bytes.starts_with(b"age-encryption.org") {
-        return Err(bad("it is encrypted; give --key FILE".to_owned()));
+        return Err(bad_data("it is encrypted; give --key FILE".to_owned()));
     }
     Ok(bytes)
 }
 
-/// Where a bundle is unpacked by default.
+/// Returns the directory into which a bundle is unpacked by default.
 fn directory_for(bundle: &Path) -> PathBuf {
     match bundle.with_extension("") {
         _ if user_file::is_stream(bundle) => PathBuf::from("ringfort-bundle"),
@@ -427,9 +466,10 @@ fn directory_for(bundle: &Path) -> PathBuf {
     }
 }
 
-/// Prints where the report is, and opens it for a person at a desktop.
-fn show(report: &Path) {
+/// Prints the report's path, and opens it in a browser if the user is at a desktop.
+fn show_report(report: &Path) {
     output::line(report.display());
+
     if output::is_terminal()
         && ["DISPLAY", "WAYLAND_DISPLAY"]
             .iter()
@@ -445,20 +485,22 @@ fn show(report: &Path) {
     }
 }
 
-/// The parts by their numbers, each once; files without a number by their names.
-fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+/// Sorts the parts of a bundle by number, and drops duplicates. Files without a number are sorted
+/// by name. Fails if a part is missing or belongs to another bundle.
+fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     let numbered: Option<Vec<_>> = paths
         .iter()
-        .map(|path| Some((part_of(path)?, path)))
+        .map(|path| Some((parse_part_name(path)?, path)))
         .collect();
     let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
         let mut paths = paths.to_vec();
-        // The shell numbers process substitutions downwards.
+        // Streams keep their order, because the shell numbers process substitutions downwards.
         if !paths.iter().any(|path| user_file::is_stream(path)) {
             paths.sort_unstable();
         }
         return Ok(paths);
     };
+
     if let Some((_, other)) = numbered
         .iter()
         .find(|((name, of, _), _)| (name, of) != (bundle, count))
@@ -468,6 +510,7 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
             other.display()
         ));
     }
+
     let parts: BTreeMap<u16, &PathBuf> = numbered
         .iter()
         .map(|((.., number), path)| (*number, *path))
@@ -479,6 +522,7 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     let Some(first) = missing.first() else {
         return Ok(parts.into_values().cloned().collect());
     };
+
     let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
     Err(format!(
         "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
@@ -486,9 +530,9 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     ))
 }
 
-/// Bundle, count of parts and number, of `BUNDLE.zip.part002of003`. Mail programs add a `(1)`
-/// before or behind the ending.
-fn part_of(path: &Path) -> Option<(&str, u16, u16)> {
+/// Parses `BUNDLE.zip.part002of003` into the bundle's name, the count of parts and the part's
+/// number. Mail programs may add `(1)` before or after the extension.
+fn parse_part_name(path: &Path) -> Option<(&str, u16, u16)> {
     let (name, ending) = path.file_name()?.to_str()?.rsplit_once(".part")?;
     let (number, count) = ending.split_once("of")?;
     Some((

@@ -78,7 +78,7 @@ pub struct FetchArguments {
 /// Runs `ringfort ca`.
 ///
 /// # Errors
-/// Where there is no node and no data directory, or the node is another one.
+/// Fails if neither a node nor a data directory is found, or if a fingerprint does not match.
 pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Done {
     let client = || connect::connect(global, config);
     match &arguments.command {
@@ -86,7 +86,7 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
         Some(CaCommand::Show(arguments)) => show(arguments, global, config).await,
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
         Some(CaCommand::Status) => output::answer(
-            &client()?.ask(Method::GET, "/v1/ca/status").await?,
+            &client()?.request(Method::GET, "/v1/ca/status").await?,
             global.json,
             print_status,
         ),
@@ -99,47 +99,50 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
 
 async fn replace(client: &Client, step: Step, as_json: bool) -> Done {
     let status = client
-        .ask(Method::POST, &format!("/v1/ca/{}", step.name()))
+        .request(Method::POST, &format!("/v1/ca/{}", step.name()))
         .await?;
     output::answer(&status, as_json, print_status)?;
-    let waiting =
+
+    let message =
         "the step has begun, and each machine does it when it is up; the same command waits again";
-    let is_complete = output::read::<AuthorityStatus>(&status)?
-        .waiting_for
-        .is_empty();
-    is_complete
-        .then_some(())
-        .ok_or_else(|| Failure::new(Exit::TryAgain, waiting))
+    let status: AuthorityStatus = output::read(&status)?;
+    if status.waiting_for.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::TryAgain, message))
+    }
 }
 
 fn print_status(status: AuthorityStatus) {
-    let listed = |names: &[String]| {
+    let join_names = |names: &[String]| {
         Some(if names.is_empty() {
             "none".to_owned()
         } else {
             names.join(", ")
         })
     };
-    let is_coming = |new: &String| {
+    let is_pending = |new: &String| {
         *new != status.fingerprint && status.step.as_deref() != Some(Step::Cancel.name())
     };
+
     let rows = [
         ("authority", Some(status.fingerprint.clone())),
         (
             "new authority",
-            status.new_fingerprint.clone().filter(is_coming),
+            status.new_fingerprint.clone().filter(is_pending),
         ),
         ("last step", status.step.clone()),
         (
             "waiting for",
-            status.step.as_ref().and(listed(&status.waiting_for)),
+            status.step.as_ref().and(join_names(&status.waiting_for)),
         ),
         if status.unpinned.is_empty() {
             ("pinned", Some("all machines".to_owned()))
         } else {
-            ("not pinned", listed(&status.unpinned))
+            ("not pinned", join_names(&status.unpinned))
         },
     ];
+
     output::table(&Vec::from_iter(
         rows.into_iter()
             .filter_map(|(name, value)| Some(vec![name.to_owned(), value?])),
@@ -153,36 +156,37 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
     } else {
         "/v1/ca"
     };
-    let pem = match async { pem(&connect::connect(global, config)?, path).await }.await {
-        // On the node's machine it is known also while the node is down.
+    let pem = match async { download_pem(&connect::connect(global, config)?, path).await }.await {
+        // On the node's own machine, the certificate can be read from disk while the node is down.
         Err(failure)
             if failure.exit == Exit::Unavailable
-                && !connect::is_named(global)
+                && !connect::has_explicit_url(global)
                 && !arguments.new =>
         {
-            let current = std::fs::read_to_string(connect::authority_of(&config.data()))
-                .map_err(|_not_here_either| failure)?;
+            let current = std::fs::read_to_string(connect::authority_path(&config.data()))
+                .map_err(|_unreadable| failure)?;
             let other = replacement::other(&config.data().join("identity"));
             current
                 + &other
                     .map_err(|error| Failure::new(Exit::Io, error.to_string()))?
                     .unwrap_or_default()
         }
-        asked => asked?,
+        result => result?,
     };
+
     print(&pem, arguments.fingerprint, global.json)
 }
 
-async fn pem(client: &Client, path: &str) -> Result<String, Failure> {
+async fn download_pem(client: &Client, path: &str) -> Result<String, Failure> {
     let bytes = client
         .send(Method::GET, path, &[], full_body(""))
         .await?
         .bytes()
         .await?;
-    String::from_utf8(bytes).map_err(|_binary| not_one())
+    String::from_utf8(bytes).map_err(|_binary| not_a_certificate())
 }
 
-fn not_one() -> Failure {
+fn not_a_certificate() -> Failure {
     Failure::new(
         Exit::BadData,
         "what the node sent is not a certificate; nothing was written",
@@ -190,7 +194,8 @@ fn not_one() -> Failure {
 }
 
 fn fingerprint_of(pem: &str) -> Result<String, Failure> {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_invalid| not_one())?;
+    let der =
+        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_invalid| not_a_certificate())?;
     Ok(certificate::fingerprint(&der))
 }
 
@@ -208,7 +213,7 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
 
 async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
-    let url = connect::named(global)?.ok_or_else(|| {
+    let url = connect::explicit_url(global)?.ok_or_else(|| {
         Failure::new(
             Exit::Usage,
             "say from where: `--url https://HOST:7480`; nothing was sent",
@@ -221,9 +226,11 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
             "a fingerprint is checked over https:// only; nothing was sent",
         ));
     }
-    // The first contact carries no token.
-    let pem = pem(&Client::new(target, None).trusting(trust), "/v1/ca").await?;
-    let pem = only_asked(&pem, &arguments.fingerprint)?;
+
+    // This request carries no token, because it is the first contact with the node.
+    let pem = download_pem(&Client::new(target, None).trusting(trust), "/v1/ca").await?;
+    let pem = select_by_fingerprint(&pem, &arguments.fingerprint)?;
+
     match arguments
         .output
         .as_deref()
@@ -234,27 +241,30 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     }
 }
 
-/// An authority is replaced because its key may be stolen, so its connection cannot vouch for the
-/// next one.
-fn only_asked(sent: &str, fingerprints: &[String]) -> Result<String, Failure> {
-    let all: Vec<&str> = sent
+/// Returns only the certificates whose fingerprints the user gave. An authority may be replaced
+/// because its key is stolen, so its connection cannot vouch for the next one.
+fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
+    let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")
         .filter(|it| it.matches("-----BEGIN").count() == 1)
         .collect();
-    let find = |asked: &String| {
-        let found = trust::parse(asked).and_then(|asked| {
-            all.iter()
+
+    let find = |fingerprint: &String| {
+        let found = trust::parse(fingerprint).and_then(|fingerprint| {
+            certificates
+                .iter()
                 .copied()
-                .find(|it| replacement::sha256(it) == Some(asked))
+                .find(|it| replacement::sha256(it) == Some(fingerprint))
         });
         found.ok_or_else(|| {
             Failure::new(
                 Exit::Denied,
-                format!("the node sent another authority than {asked}; nothing was written"),
+                format!("the node sent another authority than {fingerprint}; nothing was written"),
             )
         })
     };
-    if all.len() > fingerprints.len() {
+
+    if certificates.len() > fingerprints.len() {
         output::note(
             "the authority is being replaced; to get both, add a second --fingerprint from `ringfort ca status`",
         );

@@ -12,9 +12,9 @@ use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-const TICKET: &str = "ringfort-ticket";
-/// Computations whose sources change meanwhile.
-const TRIES_MAX: usize = 5;
+const TICKET_HEADER: &str = "ringfort-ticket";
+/// Limits how often a result is computed while its sources keep changing.
+const ATTEMPTS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
 pub struct CacheArguments {
@@ -35,44 +35,46 @@ pub struct CacheArguments {
 
 fn compute(command: &[String]) -> Result<Vec<u8>, Failure> {
     let program = command.first().map_or("", String::as_str);
-    let ran = Command::new(program)
+    let finished = Command::new(program)
         .args(command.iter().skip(1))
         .stderr(Stdio::inherit())
         .output();
-    let ran = ran.map_err(|error| Failure::io(program, &error))?;
-    if !ran.status.success() {
+    let finished = finished.map_err(|error| Failure::io(program, &error))?;
+
+    if !finished.status.success() {
         return Err(Failure::new(
             Exit::BadData,
-            format!("{program} failed ({}); nothing was stored", ran.status),
+            format!("{program} failed ({}); nothing was stored", finished.status),
         ));
     }
-    Ok(ran.stdout)
+    Ok(finished.stdout)
 }
 
 fn print(result: &[u8]) -> Done {
     output::raw(result).map_err(|error| Failure::io("standard output", &error))
 }
 
-/// Computes and stores a result; none if a source has changed meanwhile.
-async fn fill(
+/// Computes and stores a result. Returns `None` if a source has changed meanwhile.
+async fn compute_and_store(
     client: &Client,
     path: &str,
     ticket: &str,
     command: &[String],
 ) -> Result<Option<Vec<u8>>, Failure> {
     let result = compute(command)?;
-    let stored = client
+    let response = client
         .send(
             Method::PUT,
             path,
-            &[(TICKET, ticket)],
+            &[(TICKET_HEADER, ticket)],
             full_body(result.clone()),
         )
         .await?;
-    if stored.head.status == StatusCode::CONFLICT {
+
+    if response.head.status == StatusCode::CONFLICT {
         return Ok(None);
     }
-    stored.bytes().await.map(|_receipt| Some(result))
+    response.bytes().await.map(|_receipt| Some(result))
 }
 
 pub async fn cache(
@@ -95,24 +97,34 @@ pub async fn cache(
         ),
         &parameters,
     );
-    for _ in 0..TRIES_MAX {
-        let answer = client.send(Method::GET, &path, &[], full_body("")).await?;
-        let Some(ticket) = answer.header(TICKET) else {
-            return print(&answer.bytes().await?);
+
+    for _ in 0..ATTEMPTS_MAX {
+        let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+        let Some(ticket) = response.header(TICKET_HEADER) else {
+            return print(&response.bytes().await?);
         };
-        match fill(client, &path, ticket, command).await {
+
+        match compute_and_store(client, &path, ticket, command).await {
             Ok(Some(result)) => return print(&result),
             Ok(None) => {}
             Err(failure) => {
-                let _else_it_ends_by_the_clock = client
-                    .send(Method::DELETE, &path, &[(TICKET, ticket)], full_body(""))
+                let _otherwise_the_ticket_expires = client
+                    .send(
+                        Method::DELETE,
+                        &path,
+                        &[(TICKET_HEADER, ticket)],
+                        full_body(""),
+                    )
                     .await;
                 return Err(failure);
             }
         }
     }
+
     Err(Failure::new(
         Exit::TryAgain,
-        format!("a source key changed during each of {TRIES_MAX} computations; nothing was stored"),
+        format!(
+            "a source key changed during each of {ATTEMPTS_MAX} computations; nothing was stored"
+        ),
     ))
 }

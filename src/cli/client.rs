@@ -25,13 +25,13 @@ use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::{RequestBody, Response, Stream, full_body};
 use ringfort_net::{client, resolve};
 
-/// Where nodes listen unless they are told otherwise.
+/// The port on which nodes listen by default.
 const DEFAULT_PORT: u16 = 7480;
-/// The largest answer read whole: a list page, a value, a report.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Limits a response that is read into memory, such as a list page, a value or a report.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Escaped in a path segment or query value; a few marks stay readable.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
+/// The bytes to escape in a path segment or query value: all but the unreserved characters.
+const ESCAPED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -40,9 +40,9 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
 /// Where a node listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// Host and port, in plain HTTP: on this machine only.
+    /// A host and port for plain HTTP, which is allowed only on this machine.
     Tcp(String, u16),
-    /// Host and port, over TLS.
+    /// A host and port for HTTPS.
     Tls(String, u16),
     /// The local control socket.
     Socket(PathBuf),
@@ -59,12 +59,12 @@ impl fmt::Display for Target {
 }
 
 impl Target {
-    /// Reads a URL of scheme, host and port.
+    /// Parses a URL that has only a scheme, a host and a port.
     ///
     /// # Errors
-    /// A usage failure. A URL with a password in it is not repeated.
+    /// Fails with [`Exit::Usage`]. The message does not repeat a URL that contains a password.
     pub fn parse(url: &str) -> Result<Self, Failure> {
-        const FORM: &str = "write it as https://host.example:7480 or http://127.0.0.1:7480";
+        const URL_ADVICE: &str = "write it as https://host.example:7480 or http://127.0.0.1:7480";
         let authority = url
             .split_once("://")
             .map_or(url, |(_, rest)| rest)
@@ -77,13 +77,14 @@ impl Target {
                 format!("the node's address: {reason}; nothing was sent"),
             ));
         }
-        let bad = |reason| {
+
+        let invalid_url = |reason| {
             Failure::new(
                 Exit::Usage,
                 format!("`{url}` is not a node's address: {reason}"),
             )
         };
-        let uri: hyper::Uri = url.parse().map_err(|_invalid| bad(FORM))?;
+        let uri: hyper::Uri = url.parse().map_err(|_invalid| invalid_url(URL_ADVICE))?;
         if !matches!(
             uri.path_and_query()
                 .map(hyper::http::uri::PathAndQuery::as_str),
@@ -92,9 +93,10 @@ impl Target {
             let reason = "it has more than scheme, host and port";
             return Err(Failure::new(
                 Exit::Usage,
-                format!("the node's address: {reason}; {FORM}; nothing was sent"),
+                format!("the node's address: {reason}; {URL_ADVICE}; nothing was sent"),
             ));
         }
+
         match (uri.scheme_str(), uri.host(), uri.port_u16()) {
             (Some("http"), Some(host), port) => {
                 Ok(Self::Tcp(host.to_owned(), port.unwrap_or(DEFAULT_PORT)))
@@ -102,18 +104,18 @@ impl Target {
             (Some("https"), Some(host), port) => {
                 Ok(Self::Tls(host.to_owned(), port.unwrap_or(DEFAULT_PORT)))
             }
-            _ => Err(bad(FORM)),
+            _ => Err(invalid_url(URL_ADVICE)),
         }
     }
 }
 
 /// Percent-encodes bytes for a path segment or a query value.
 pub fn escape(bytes: &[u8]) -> String {
-    percent_encode(bytes, SEGMENT).to_string()
+    percent_encode(bytes, ESCAPED_BYTES).to_string()
 }
 
-/// Reads the value of a flag as the enum of a request. A wrong one has the exit status of a node's
-/// refusal.
+/// Parses the value of a flag as an enum of the API. An invalid value gets the same exit status as
+/// if the node had refused it.
 pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
     T::deserialize(json!(given)).map_err(|error| {
         Failure::new(
@@ -123,10 +125,10 @@ pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> 
     })
 }
 
-/// An answer with its head read.
-pub struct Answer(Response);
+/// A node's response whose head has been read, and whose body has not.
+pub struct NodeResponse(Response);
 
-impl Deref for Answer {
+impl Deref for NodeResponse {
     type Target = Response;
 
     fn deref(&self) -> &Response {
@@ -134,7 +136,7 @@ impl Deref for Answer {
     }
 }
 
-/// Talks to one node.
+/// An HTTP client for one node.
 #[derive(Clone)]
 pub struct Client {
     target: Target,
@@ -143,7 +145,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Talks to this machine with this token.
+    /// Creates a client. For a TLS target, also call [`Self::trusting`].
     pub fn new(target: Target, token: Option<Redacted<String>>) -> Self {
         Self {
             target,
@@ -152,7 +154,7 @@ impl Client {
         }
     }
 
-    /// Over TLS, takes only a machine that this way of checking accepts.
+    /// Sets how the node's TLS certificate is verified.
     #[must_use]
     pub fn trusting(self, trust: Trust) -> Self {
         Self {
@@ -161,7 +163,7 @@ impl Client {
         }
     }
 
-    /// Talks to another machine of the same cluster, with the same token.
+    /// Returns a client for another node of the same cluster, with the same token and trust.
     pub fn at(&self, target: Target) -> Self {
         Self {
             target,
@@ -169,9 +171,10 @@ impl Client {
         }
     }
 
-    /// The same as a device among many: each connection has a full handshake.
-    pub fn as_device(&self, keeps_token: bool) -> Self {
-        let fresh = |trust: &Trust| {
+    /// Returns a client that behaves like one of many devices: it resumes no TLS session, so each
+    /// connection has a full handshake.
+    pub fn for_simulated_device(&self, keeps_token: bool) -> Self {
+        let without_resumption = |trust: &Trust| {
             let mut config = rustls::ClientConfig::clone(&trust.config);
             config.resumption = rustls::client::Resumption::disabled();
             Trust {
@@ -181,24 +184,27 @@ impl Client {
         };
         Self {
             target: self.target.clone(),
-            token: self.token.clone().filter(|_| keeps_token),
-            trust: self.trust.as_ref().map(fresh),
+            token: if keeps_token {
+                self.token.clone()
+            } else {
+                None
+            },
+            trust: self.trust.as_ref().map(without_resumption),
         }
     }
 
-    /// The machine.
     pub fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Sends a request and reads the answer's head.
+    /// Sends a request on a new connection, and reads the head of the response.
     pub async fn send(
         &self,
         method: Method,
         path: &str,
         headers: &[(&str, &str)],
         body: RequestBody,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         self.open().await?.send(method, path, headers, body).await
     }
 
@@ -216,12 +222,13 @@ impl Client {
                 )
             }
         };
-        let open = client::Connection::open(stream)
+
+        let inner = client::Connection::open(stream)
             .await
-            .map_err(|error| self.broke(&error))?;
+            .map_err(|error| self.connection_broken(&error))?;
         Ok(Connection {
             client: self.clone(),
-            open,
+            inner,
         })
     }
 
@@ -229,6 +236,7 @@ impl Client {
         let addresses = resolve::resolve(host, port).await;
         let addresses =
             addresses.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+
         if matches!(self.target, Target::Tcp(..))
             && let Some(address) = addresses.iter().find(|address| !address.ip().is_loopback())
         {
@@ -237,6 +245,7 @@ impl Client {
             let message = format!("{address} {reason}; write https:// in front; nothing was sent");
             return Err(Failure::new(Exit::Usage, message));
         }
+
         client::connect(&addresses)
             .await
             .map_err(|error| self.unreachable(&error))
@@ -253,12 +262,14 @@ impl Client {
             )
         };
         let trust = self.trust.as_ref().ok_or_else(no_trust)?;
-        let bare = host
+
+        let bare_host = host
             .trim_start_matches('[')
             .trim_end_matches(']')
             .to_owned();
-        let name =
-            ServerName::try_from(bare).map_err(|error| refused(Exit::Usage, error.to_string()))?;
+        let name = ServerName::try_from(bare_host)
+            .map_err(|error| refused(Exit::Usage, error.to_string()))?;
+
         let stream = self.connect_tcp(host, port).await?;
         client::tls_handshake(stream, Arc::clone(&trust.config), name)
             .await
@@ -270,7 +281,7 @@ impl Client {
             })
     }
 
-    /// What the request's `Host` says.
+    /// Returns the value of the `Host` header.
     fn host(&self) -> String {
         match &self.target {
             Target::Tcp(host, port) | Target::Tls(host, port) => format!("{host}:{port}"),
@@ -288,7 +299,7 @@ impl Client {
         )
     }
 
-    fn broke(&self, error: &hyper::Error) -> Failure {
+    fn connection_broken(&self, error: &hyper::Error) -> Failure {
         let message = format!(
             "{} broke the connection: {error}; the request may or may not have been carried out",
             self.target
@@ -296,8 +307,8 @@ impl Client {
         Failure::new(Exit::Unavailable, message)
     }
 
-    /// Sends a request without a body and reads a JSON answer.
-    pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
+    /// Sends a request without a body, and reads a JSON response.
+    pub(crate) async fn request(&self, method: Method, path: &str) -> Result<Value, Failure> {
         self.send(method, path, &[], full_body(""))
             .await?
             .json()
@@ -305,11 +316,11 @@ impl Client {
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        read(&self.ask(Method::GET, path).await?)
+        read(&self.request(Method::GET, path).await?)
     }
 
-    /// Sends a JSON document and reads a JSON answer.
-    pub(crate) async fn tell(
+    /// Sends a request with a JSON body, and reads a JSON response.
+    pub(crate) async fn request_with_body(
         &self,
         method: Method,
         path: &str,
@@ -338,7 +349,7 @@ impl Client {
         method: Method,
         path: &str,
         document: &impl Serialize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let headers = [("content-type", "application/json")];
         self.send(
             method,
@@ -353,19 +364,19 @@ impl Client {
 /// A connection to a node that serves many requests, one after the other.
 pub struct Connection {
     client: Client,
-    open: client::Connection,
+    inner: client::Connection,
 }
 
 impl Connection {
-    /// As [`Client::send`]. The answer before must have been read to its end; after an error the
-    /// connection is spent.
+    /// Sends a request, and reads the head of the response. The previous response must have been
+    /// read to its end. After an error the connection is unusable.
     pub async fn send(
         &mut self,
         method: Method,
         path: &str,
         headers: &[(&str, &str)],
         body: RequestBody,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -379,50 +390,52 @@ impl Connection {
         let request = request
             .body(body)
             .map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
-        self.open
+
+        self.inner
             .send(request)
             .await
-            .map(Answer)
-            .map_err(|error| self.client.broke(&error))
+            .map(NodeResponse)
+            .map_err(|error| self.client.connection_broken(&error))
     }
 }
 
-impl Answer {
-    /// The text of a header.
+impl NodeResponse {
+    /// Returns a header's value, if it is present and is text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// The next piece of the body; `None` at its end.
-    pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    /// Returns the next chunk of the body, or `None` at its end.
+    pub async fn read_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
         self.0
             .next_chunk_strict()
             .await
             .map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
-    /// The whole body of a success.
+    /// Reads the whole body of a successful response.
     ///
     /// # Errors
-    /// The machine's refusal as a failure with the fitting exit status.
+    /// Turns an error response into a failure with the matching exit status.
     pub async fn bytes(mut self) -> Result<Vec<u8>, Failure> {
-        let mut all = Vec::new();
-        while let Some(piece) = self.piece().await? {
-            if all.len() + piece.len() > ANSWER_BYTES_MAX {
+        let mut body = Vec::new();
+        while let Some(chunk) = self.read_chunk().await? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                 return Err(Failure::new(
                     Exit::BadData,
                     "the answer is larger than any of a node's",
                 ));
             }
-            all.extend_from_slice(&piece);
+            body.extend_from_slice(&chunk);
         }
+
         if self.head.status.is_success() || self.head.status == StatusCode::MULTIPLE_CHOICES {
-            return Ok(all);
+            return Ok(body);
         }
-        Err(refusal(self.head.status, &all))
+        Err(failure_from_response(self.head.status, &body))
     }
 
-    /// The body of a success as JSON; null where it is empty.
+    /// Reads the body of a successful response as JSON. An empty body is `null`.
     pub async fn json(self) -> Result<Value, Failure> {
         let bytes = self.bytes().await?;
         if bytes.is_empty() {
@@ -434,19 +447,19 @@ impl Answer {
     }
 }
 
-/// A problem document within an answer as a failure.
+/// Converts a problem document that is embedded in a response into a failure.
 pub fn refused(problem: &Value) -> Failure {
     let status = read(problem)
         .ok()
         .and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());
-    refusal(
+    failure_from_response(
         status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
         problem.to_string().as_bytes(),
     )
 }
 
-/// A problem document as a failure.
-fn refusal(status: StatusCode, body: &[u8]) -> Failure {
+/// Converts an error response into a failure. A proxy's response has no problem document.
+fn failure_from_response(status: StatusCode, body: &[u8]) -> Failure {
     let exit = match status.as_u16() {
         401 | 403 => Exit::Denied,
         404 => Exit::NoInput,
@@ -458,12 +471,17 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
 
     let problem = serde_json::from_slice::<ProblemDocument>(body);
     let message = match &problem {
-        Ok(it) if it.request_id.is_empty() => format!("{} ({})", it.detail, it.code),
-        Ok(it) => format!("{} ({}, request {})", it.detail, it.code, it.request_id),
-        Err(_of_a_proxy) if status == 413 => {
+        Ok(problem) if problem.request_id.is_empty() => {
+            format!("{} ({})", problem.detail, problem.code)
+        }
+        Ok(problem) => format!(
+            "{} ({}, request {})",
+            problem.detail, problem.code, problem.request_id
+        ),
+        Err(_from_proxy) if status == 413 => {
             format!("a proxy answered {status}; raise its limit, in nginx `client_max_body_size`")
         }
-        Err(_of_a_proxy) => format!("the node answered {status}"),
+        Err(_from_proxy) => format!("the node answered {status}"),
     };
     Failure {
         exit,

@@ -1,4 +1,4 @@
-//! The cluster at a terminal: `members`, `ring`, `where`, `leave`, `remove`,
+//! The commands for the cluster's membership: `members`, `ring`, `where`, `leave`, `remove`,
 //! `replace`, `drain` and `undrain`.
 
 use clap::{Args, Subcommand};
@@ -29,12 +29,12 @@ use ringfort_proto::control::members::MemberState;
 #[derive(Args, Debug)]
 pub struct MembersArguments {
     #[command(subcommand)]
-    order: Option<MembersOrder>,
+    order: Option<MembersCommand>,
 }
 
 /// The subcommands of `ringfort members`.
 #[derive(Subcommand, Debug)]
-pub enum MembersOrder {
+pub enum MembersCommand {
     /// List all machines (also without this word)
     #[command(visible_alias = "list")]
     Ls,
@@ -61,12 +61,12 @@ pub struct RingArguments {
     #[arg(long)]
     partitions: bool,
     #[command(subcommand)]
-    order: Option<RingOrder>,
+    order: Option<RingCommand>,
 }
 
 /// `ringfort ring pause` and `ringfort ring resume`.
 #[derive(Subcommand, Debug)]
-pub enum RingOrder {
+pub enum RingCommand {
     /// Pause the copying of data between machines
     Pause {
         /// Why, for whoever looks at the cluster
@@ -147,12 +147,12 @@ pub struct UndrainArguments {
 
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
     match &arguments.order {
-        None | Some(MembersOrder::Ls) => output::answer(
-            &client.ask(Method::GET, "/v1/members").await?,
+        None | Some(MembersCommand::Ls) => output::answer(
+            &client.request(Method::GET, "/v1/members").await?,
             as_json,
             print_members,
         ),
-        Some(MembersOrder::Show { node }) => {
+        Some(MembersCommand::Show { node }) => {
             let member = find_member(client, node)
                 .await?
                 .ok_or_else(|| Failure::not_found("machine", node))?;
@@ -162,23 +162,24 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
                 })
             })
         }
-        Some(MembersOrder::Rm(arguments)) => remove(client, arguments, as_json).await,
-        Some(MembersOrder::Find { addresses }) => find(client, addresses, as_json).await,
+        Some(MembersCommand::Rm(arguments)) => remove(client, arguments, as_json).await,
+        Some(MembersCommand::Find { addresses }) => find(client, addresses, as_json).await,
     }
 }
 
 fn print_members(Members { members }: Members) {
     let is_local = |it: &MemberView| it.loopback_only && it.serving == "yes";
-    let unreached: Vec<String> = members
+    let loopback_only_names: Vec<String> = members
         .iter()
         .filter(|it| is_local(it))
         .map(|it| it.name.clone())
         .collect();
-    let about = [
+
+    let identity_columns = [
         "ID", "NAME", "ZONE", "WEIGHT", "STATE", "PART", "SERVING", "VOTER",
     ];
     let head = [
-        &about[..],
+        &identity_columns[..],
         &[
             "LOAD %",
             "REQUESTS/S",
@@ -190,21 +191,21 @@ fn print_members(Members { members }: Members) {
         ],
     ]
     .concat();
-    print_fields(members, &head, |it| {
-        let serving = if is_local(&it) {
+    print_fields(members, &head, |member| {
+        let serving = if is_local(&member) {
             "local".to_owned()
         } else {
-            it.serving
+            member.serving
         };
-        let state = state_for_display(&it.state).to_owned();
-        let (load, rate) = it
+        let state = state_for_display(&member.state).to_owned();
+        let (load, rate) = member
             .figures
             .as_ref()
-            .map(|it| (it.load, it.requests_per_s))
+            .map(|figures| (figures.load, figures.requests_per_s))
             .unzip();
-        let (free, stored) = it
+        let (free, stored) = member
             .figures
-            .map(|it| (units::size(it.disk_free), units::size(it.stored)))
+            .map(|figures| (units::size(figures.disk_free), units::size(figures.stored)))
             .unzip();
         let MemberView {
             id,
@@ -217,24 +218,25 @@ fn print_members(Members { members }: Members) {
             since,
             reason,
             ..
-        } = it;
+        } = member;
         (
             id, name, zone, weight, state, part, serving, voter, load, rate, free, stored, release,
             since, reason,
         )
     });
-    if !unreached.is_empty() {
+
+    if !loopback_only_names.is_empty() {
         output::note(format_args!(
             "local: listens on loopback only, so devices on other machines cannot reach {}; `--listen {EVERYWHERE}` changes \
              that",
-            unreached.join(", ")
+            loopback_only_names.join(", ")
         ));
     }
 }
 
 async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
-    let found = client
-        .tell(
+    let response = client
+        .request_with_body(
             Method::POST,
             "/v1/members/find",
             &FindMembersRequest {
@@ -242,12 +244,15 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
             },
         )
         .await?;
-    output::answer(&found, as_json, |FindMembersResponse { addresses }| {
-        print_fields(addresses, &["ADDRESS", "NODE", "NAME", "REASON"], |it| {
-            (it.address, it.node, it.name, it.reason)
-        });
+    output::answer(&response, as_json, |FindMembersResponse { addresses }| {
+        print_fields(
+            addresses,
+            &["ADDRESS", "NODE", "NAME", "REASON"],
+            |result| (result.address, result.node, result.name, result.reason),
+        );
     })?;
-    let missing = read::<FindMembersResponse>(&found)?
+
+    let missing = read::<FindMembersResponse>(&response)?
         .addresses
         .iter()
         .filter(|it| it.node.is_none())
@@ -259,6 +264,7 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
         );
         return Err(Failure::new(Exit::Unavailable, reason));
     }
+
     if !as_json {
         output::note(
             "all of them are called there now, and tell the rest; `ringfort members` shows who is up",
@@ -268,11 +274,12 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
 }
 
 pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> Done {
-    if let Some(order) = &arguments.order {
-        return order_ring(client, order).await;
+    if let Some(command) = &arguments.order {
+        return run_ring_command(client, command).await;
     }
+
     output::answer(
-        &client.ask(Method::GET, "/v1/ring").await?,
+        &client.request(Method::GET, "/v1/ring").await?,
         as_json,
         |ring| print_ring(ring, arguments.partitions),
     )
@@ -297,16 +304,21 @@ fn print_ring(ring: RingView, with_partitions: bool) {
         ("partitions", format!("{settled} settled, {moving}")),
         (
             "buckets that always read the newest value",
-            health(ring.strict),
+            describe_health(ring.strict),
         ),
-        ("buckets that may read older values", health(ring.weak)),
-        ("copying", handoff(ring.handoff)),
+        (
+            "buckets that may read older values",
+            describe_health(ring.weak),
+        ),
+        ("copying", describe_handoff(ring.handoff)),
     ]);
+
     if let Some(PauseView { until, reason, .. }) = ring.pause {
         output::note(format_args!(
             "copying is paused until {until}: {reason}; `ringfort ring resume` continues it"
         ));
     }
+
     if !ring.transfers.is_empty() {
         let head = [
             "TO",
@@ -316,21 +328,30 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "BYTES/S",
             "SECONDS LEFT",
         ];
-        print_fields(ring.transfers, &head, |it| {
+        print_fields(ring.transfers, &head, |transfer| {
             (
-                it.to,
-                it.name,
-                it.up,
-                it.partitions,
-                it.bytes_per_s,
-                it.eta_s,
+                transfer.to,
+                transfer.name,
+                transfer.up,
+                transfer.partitions,
+                transfer.bytes_per_s,
+                transfer.eta_s,
             )
         });
     }
+
     let head = ["ID", "NAME", "ZONE", "OWNS", "COMES", "ADOPTED"];
-    print_fields(ring.nodes, &head, |it| {
-        (it.id, it.name, it.zone, it.owns, it.comes, it.adopted)
+    print_fields(ring.nodes, &head, |node| {
+        (
+            node.id,
+            node.name,
+            node.zone,
+            node.owns,
+            node.comes,
+            node.adopted,
+        )
     });
+
     if with_partitions {
         let head = [
             "PARTITION",
@@ -342,15 +363,18 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "NEXT",
             "NEXT SYNCED",
         ];
-        print_fields(ring.partitions, &head, |it| {
-            let (next, next_synced) = it.next.map(|next| (next.owners, next.synced)).unzip();
+        print_fields(ring.partitions, &head, |partition| {
+            let (next, next_synced) = partition
+                .next
+                .map(|next| (next.owners, next.synced))
+                .unzip();
             (
-                it.id,
-                it.epoch,
-                it.phase,
-                it.strict,
-                it.now.owners,
-                it.now.synced,
+                partition.id,
+                partition.epoch,
+                partition.phase,
+                partition.strict,
+                partition.now.owners,
+                partition.now.synced,
                 next,
                 next_synced,
             )
@@ -358,29 +382,29 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     }
 }
 
-async fn order_ring(client: &Client, order: &RingOrder) -> Done {
-    match order {
-        RingOrder::Pause { reason, lasts } => {
-            let document = PauseRequest {
+async fn run_ring_command(client: &Client, command: &RingCommand) -> Done {
+    match command {
+        RingCommand::Pause { reason, lasts } => {
+            let request = PauseRequest {
                 reason: reason.clone(),
                 lasts: lasts.clone().into(),
             };
             client
-                .tell(Method::POST, "/v1/ring/pause", &document)
+                .request_with_body(Method::POST, "/v1/ring/pause", &request)
                 .await?;
             output::note(format_args!(
                 "copying is paused on all machines for {lasts}; `ringfort ring resume` continues it"
             ));
         }
-        RingOrder::Resume => {
-            client.ask(Method::POST, "/v1/ring/resume").await?;
+        RingCommand::Resume => {
+            client.request(Method::POST, "/v1/ring/resume").await?;
             output::note("copying continues");
         }
     }
     Ok(())
 }
 
-fn health(counts: Option<HealthCounts>) -> String {
+fn describe_health(counts: Option<HealthCounts>) -> String {
     let Some(HealthCounts { whole, below, lost }) = counts else {
         return "none".to_owned();
     };
@@ -389,7 +413,7 @@ fn health(counts: Option<HealthCounts>) -> String {
     )
 }
 
-fn handoff(
+fn describe_handoff(
     HandoffView {
         node,
         partitions,
@@ -400,6 +424,7 @@ fn handoff(
     if partitions == 0 {
         return format!("machine {node} has all its data");
     }
+
     let left = text(eta_s.map(|eta| format!(", about {eta} s left")));
     format!(
         "machine {node} waits for {partitions} partitions, {} MiB were copied{left}",
@@ -414,9 +439,10 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
         escape(bucket.as_bytes()),
         escape(key.as_bytes())
     );
-    let found = client.ask(Method::GET, &path).await?;
+    let response = client.request(Method::GET, &path).await?;
+
     output::answer(
-        &found,
+        &response,
         as_json,
         |KeyLocation {
              hash,
@@ -440,62 +466,64 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
                 "HINT WAITS",
                 "NO ANSWER",
             ];
-            print_fields(owners, &head, |it| {
-                let (values, size) = it
+            print_fields(owners, &head, |owner| {
+                let (values, size) = owner
                     .holds
                     .as_ref()
                     .map(|held| (held.values, held.size))
                     .unzip();
-                let context = it.holds.and_then(|held| held.context);
+                let context = owner.holds.and_then(|held| held.context);
                 (
-                    it.node,
-                    it.name,
-                    it.lists,
-                    it.synced,
+                    owner.node,
+                    owner.name,
+                    owner.lists,
+                    owner.synced,
                     values,
                     size,
                     context,
-                    it.hint_pending,
-                    it.why,
+                    owner.hint_pending,
+                    owner.why,
                 )
             });
         },
     )
 }
 
-pub(crate) fn show_invite(made: Invitation, as_json: bool) {
+pub(crate) fn show_invite(invitation: Invitation, as_json: bool) {
     if as_json {
-        return output::json(&json!(made));
+        return output::json(&json!(invitation));
     }
-    output::line(&made.command);
+
+    output::line(&invitation.command);
     output::note(format_args!(
         "run this command on the new machine; it lets in one machine, until {}, and is shown once",
-        made.expires_at
+        invitation.expires_at
     ));
-    if made.command.contains("ringfort install") {
+    if invitation.command.contains("ringfort install") {
         output::note(
             "run it as root; it begins with `ringfort` for the Debian package, `./ringfort` for a download",
         );
     }
-    let id = made.id;
+
+    let id = invitation.id;
     output::note(format_args!(
         "keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"
     ));
     output::note(format_args!(
         "firewall: the new machine must reach {} over TCP, and all of them must reach the new machine at TCP port 7400 (or \
          the port of its --peer-listen); if it is behind NAT, add --advertise ADDRESS",
-        made.seeds.join(", ")
+        invitation.seeds.join(", ")
     ));
-    if !made.devices.is_empty() {
-        output::note(made.devices);
+    if !invitation.devices.is_empty() {
+        output::note(invitation.devices);
     }
 }
 
-fn path(node: &str, what: &str) -> String {
-    format!("/v1/members/{}/{what}", escape(node.as_bytes()))
+fn path(node: &str, action: &str) -> String {
+    format!("/v1/members/{}/{action}", escape(node.as_bytes()))
 }
 
-fn show_part(
+fn print_member_change(
     MemberChange {
         name,
         part,
@@ -511,6 +539,7 @@ fn show_part(
         MemberState::Member => "takes part",
     };
     output::note(format_args!("{name} {state}: {reason}"));
+
     if part == MemberState::Leaving {
         output::note(
             "do not stop it until `ringfort members` no longer shows it: it may have the only copy of some data",
@@ -524,7 +553,7 @@ fn show_part(
     }
 }
 
-/// A node by its number or name, as `/v1/members` shows it.
+/// Finds a member by its number or name.
 pub(crate) async fn find_member(
     client: &Client,
     node: &str,
@@ -535,15 +564,16 @@ pub(crate) async fn find_member(
         .find(|member| member.id.to_string() == node || member.name == node))
 }
 
-/// Asks at a terminal whether this is the node that is meant.
-async fn confirm(client: &Client, node: &str, becomes: &str) -> Done {
+/// At a terminal, has the user confirm the `consequence` by typing the node's name.
+async fn confirm(client: &Client, node: &str, consequence: &str) -> Done {
     if !prompt::can_ask() {
         return Ok(());
     }
+
     let name = find_member(client, node)
         .await?
         .map_or_else(|| node.to_owned(), |member| member.name);
-    prompt::confirm(&format!("{name} {becomes}."), &name)
+    prompt::confirm(&format!("{name} {consequence}."), &name)
 }
 
 pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> Done {
@@ -551,11 +581,12 @@ pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -
         Some(node) => node.clone(),
         None => client.get::<Status>("/v1/status").await?.node.to_string(),
     };
+
     confirm(client, &node, "leaves for good when its data is copied").await?;
     output::answer(
-        &client.ask(Method::POST, &path(&node, "leave")).await?,
+        &client.request(Method::POST, &path(&node, "leave")).await?,
         as_json,
-        show_part,
+        print_member_change,
     )
 }
 
@@ -571,21 +602,22 @@ pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool)
         "is removed for ever: if it comes back, the cluster refuses it",
     )
     .await?;
-    let document = Removal {
+
+    let request = Removal {
         accept_loss: *accept_loss,
         gone_for_good: *gone_for_good,
     };
     output::answer(
         &client
-            .tell(Method::POST, &path(node, "remove"), &document)
+            .request_with_body(Method::POST, &path(node, "remove"), &request)
             .await?,
         as_json,
-        show_part,
+        print_member_change,
     )
 }
 
-/// The node that answers, where it owns nothing.
-async fn newcomer(client: &Client) -> Result<Option<String>, Failure> {
+/// Returns the number of the connected node if it owns no partition.
+async fn connected_node_if_empty(client: &Client) -> Result<Option<String>, Failure> {
     let status: Status = client.get("/v1/status").await?;
     Ok((status.partitions == 0).then(|| status.node.to_string()))
 }
@@ -593,7 +625,7 @@ async fn newcomer(client: &Client) -> Result<Option<String>, Failure> {
 /// Runs `ringfort replace`.
 ///
 /// # Errors
-/// Of the node or the way to it; [`Exit::NoInput`] where there is no such node.
+/// Fails if a request fails, and with [`Exit::NoInput`] if there is no such node.
 pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: bool) -> Done {
     let ReplaceArguments {
         old,
@@ -603,16 +635,21 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
     } = arguments;
     let new = match new {
         Some(new) => Some(new.clone()),
-        None => newcomer(client).await?,
+        None => connected_node_if_empty(client).await?,
     };
+
     let Some(new) = new else {
-        let document = CreateInviteRequest {
+        let request = CreateInviteRequest {
             ttl: ttl.clone().into(),
             replaces: Some(old.clone()),
             gone_for_good: *gone_for_good,
         };
         show_invite(
-            read(&client.tell(Method::POST, "/v1/invites", &document).await?)?,
+            read(
+                &client
+                    .request_with_body(Method::POST, "/v1/invites", &request)
+                    .await?,
+            )?,
             as_json,
         );
         if !as_json {
@@ -622,6 +659,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         }
         return Ok(());
     };
+
     let Some(by) = find_member(client, &new).await?.map(|member| member.id) else {
         return Err(Failure::new(
             Exit::NoInput,
@@ -634,16 +672,17 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         &format!("goes for good when {new} has all that it had"),
     )
     .await?;
-    let document = ReplaceMemberRequest {
+
+    let request = ReplaceMemberRequest {
         by,
         gone_for_good: *gone_for_good,
     };
     output::answer(
         &client
-            .tell(Method::POST, &path(old, "replace"), &document)
+            .request_with_body(Method::POST, &path(old, "replace"), &request)
             .await?,
         as_json,
-        show_part,
+        print_member_change,
     )
 }
 
@@ -653,27 +692,32 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
         reason,
         lasts,
     } = arguments;
-    let document = DrainRequest {
+    let request = DrainRequest {
         reason: reason.clone(),
         lasts: lasts.clone(),
     };
-    let part = client
-        .tell(Method::POST, &path(node, "drain"), &document)
+    let response = client
+        .request_with_body(Method::POST, &path(node, "drain"), &request)
         .await?;
-    output::answer(&part, as_json, |MemberChange { name, warnings, .. }| {
-        output::warnings(&warnings);
-        output::note(format_args!(
-            "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
+
+    output::answer(
+        &response,
+        as_json,
+        |MemberChange { name, warnings, .. }| {
+            output::warnings(&warnings);
+            output::note(format_args!(
+                "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
          `ringfort undrain {name}` ends it",
-        ));
-    })
+            ));
+        },
+    )
 }
 
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
-    let part = client
-        .ask(Method::POST, &path(&arguments.node, "undrain"))
+    let response = client
+        .request(Method::POST, &path(&arguments.node, "undrain"))
         .await?;
-    output::answer(&part, as_json, |MemberChange { name, .. }| {
+    output::answer(&response, as_json, |MemberChange { name, .. }| {
         output::note(format_args!("{name} takes devices again"))
     })
 }

@@ -1,7 +1,6 @@
-//! Which node a client command talks to, with which token, and whom it trusts: `--url` and
-//! `--token-file`, then `RINGFORT_URL` and `RINGFORT_TOKEN`, then `./ringfort-dev/dev.json`, then
-//! the local control socket. Over HTTPS the authority is the one of `--ca`, of `RINGFORT_CA`, or of
-//! a node on this machine.
+//! Chooses the node and the token of a client command, in this order: `--url` and `--token-file`,
+//! `RINGFORT_URL` and `RINGFORT_TOKEN`, `./ringfort-dev/dev.json`, and the local control socket.
+//! Over HTTPS the authority comes from `--ca`, from `RINGFORT_CA`, or from a node on this machine.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -19,7 +18,7 @@ use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_config::Config;
 
-/// What `ringfort dev` leaves behind.
+/// The file in which `ringfort dev` records its endpoints and tokens.
 const DEV_FILE: &str = "ringfort-dev/dev.json";
 
 /// The part of `dev.json` that a client needs.
@@ -29,35 +28,36 @@ struct DevFile {
     admin_token: String,
 }
 
-/// Finds the node.
+/// Returns a client for the chosen node. It opens its connections later.
 pub fn connect(global: &Global, config: &Config) -> Result<Client, Failure> {
-    let (client, how) = find(global, config)?;
+    let (client, origin) = find_node(global, config)?;
     if global.verbose {
-        output::note(format_args!("asking {} ({how})", client.target()));
+        output::note(format_args!("asking {} ({origin})", client.target()));
     }
     Ok(client)
 }
 
-/// The address that the user named, by flag or variable.
-pub fn named(global: &Global) -> Result<Option<String>, Failure> {
+/// Returns the URL that the user gave by flag or environment variable.
+pub fn explicit_url(global: &Global) -> Result<Option<String>, Failure> {
     match &global.url {
         Some(url) => Ok(Some(url.clone())),
-        None => variable("RINGFORT_URL"),
+        None => read_variable("RINGFORT_URL"),
     }
 }
 
-/// Whether the user named one.
-pub fn is_named(global: &Global) -> bool {
-    !matches!(named(global), Ok(None))
+/// Whether the user gave a URL, even an invalid one.
+pub fn has_explicit_url(global: &Global) -> bool {
+    !matches!(explicit_url(global), Ok(None))
 }
 
-/// Where the authority of a node on this machine is.
-pub fn authority_of(data: &Path) -> PathBuf {
+/// Returns the path of the authority's certificate in a node's data directory.
+pub fn authority_path(data: &Path) -> PathBuf {
     data.join("identity/ca.pem")
 }
 
-/// A variable that is not text is not overlooked: another node would be asked.
-fn variable(name: &str) -> Result<Option<String>, Failure> {
+/// Reads an environment variable. A value that is not UTF-8 is an error, because ignoring it would
+/// send the request to another node.
+fn read_variable(name: &str) -> Result<Option<String>, Failure> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(value)),
         Err(std::env::VarError::NotPresent) => Ok(None),
@@ -68,27 +68,34 @@ fn variable(name: &str) -> Result<Option<String>, Failure> {
     }
 }
 
-fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
+/// Returns the client, and a description of where its address came from.
+fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
     let token_file = global.token_file.as_deref().map(read_token).transpose()?;
-    if let Some(url) = named(global)? {
-        let how = if global.url.is_some() {
+    if let Some(url) = explicit_url(global)? {
+        let origin = if global.url.is_some() {
             "--url"
         } else {
             "RINGFORT_URL"
         };
-        let token = token_file.or(variable("RINGFORT_TOKEN")?.map(Redacted::new));
-        return Ok((reach(&url, token, global, config)?, how.to_owned()));
+        let token = token_file.or(read_variable("RINGFORT_TOKEN")?.map(Redacted::new));
+        return Ok((
+            client_for_url(&url, token, global, config)?,
+            origin.to_owned(),
+        ));
     }
-    // It is the same cluster, and only its control socket may change the guards.
+
+    // If the configuration names a node of the dev cluster, prefer its control socket to
+    // `dev.json`, because only the socket may change guarded settings.
     let dev_dir = Path::new(DEV_FILE).with_file_name("").canonicalize().ok();
-    let names_dev_node = config
+    let is_dev_node_configured = config
         .control_socket()
         .canonicalize()
         .ok()
         .zip(dev_dir)
         .is_some_and(|(it, dir)| it.starts_with(dir));
-    if Path::new(DEV_FILE).exists() && !names_dev_node {
-        // Somebody else's file would send what we say, and our token, to a node of theirs.
+    if Path::new(DEV_FILE).exists() && !is_dev_node_configured {
+        // The file must be private: another user's file could direct our requests and our token to
+        // their node.
         let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
         let dev: DevFile = serde_json::from_slice(&text).map_err(|error| {
@@ -97,7 +104,8 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
                 format!("{DEV_FILE}: {error}; start `ringfort dev` again"),
             )
         })?;
-        let listens = |url: &&String| {
+
+        let is_listening = |url: &&String| {
             let port = url
                 .rsplit_once("//127.0.0.1:")
                 .and_then(|(_, port)| port.parse().ok());
@@ -106,23 +114,29 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
                     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok()
                 })
         };
-        if let Some(url) = dev.endpoints.iter().find(listens).or(dev.endpoints.first()) {
+        if let Some(url) = dev
+            .endpoints
+            .iter()
+            .find(is_listening)
+            .or(dev.endpoints.first())
+        {
             if std::env::var_os("RINGFORT_DATA").is_some() {
-                let why = format!(
+                let message = format!(
                     "RINGFORT_DATA and ./{DEV_FILE} name different clusters; nothing was sent; unset the variable, or \
                      change the directory"
                 );
-                return Err(Failure::new(Exit::Usage, why));
+                return Err(Failure::new(Exit::Usage, message));
             }
 
-            // Not `RINGFORT_TOKEN`: it goes with `RINGFORT_URL`, to another node.
+            // `RINGFORT_TOKEN` is ignored, because it belongs to the node of `RINGFORT_URL`.
             let token = token_file.unwrap_or_else(|| Redacted::new(dev.admin_token));
             return Ok((
-                reach(url, Some(token), global, config)?,
+                client_for_url(url, Some(token), global, config)?,
                 format!("./{DEV_FILE}"),
             ));
         }
     }
+
     let control_socket = config.control_socket();
     if control_socket.exists() {
         let target = Target::Socket(control_socket);
@@ -131,6 +145,7 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
             "local control socket".to_owned(),
         ));
     }
+
     Err(Failure::new(
         Exit::Unavailable,
         format!(
@@ -149,7 +164,7 @@ fn read_token(path: &Path) -> Result<Redacted<String>, Failure> {
     ))
 }
 
-fn reach(
+fn client_for_url(
     url: &str,
     token: Option<Redacted<String>>,
     global: &Global,
@@ -158,22 +173,24 @@ fn reach(
     let target = Target::parse(url)?;
     let client = Client::new(target, token);
     match client.target() {
-        Target::Tls(..) => Ok(client.trusting(trust(global, config)?)),
+        Target::Tls(..) => Ok(client.trusting(load_trust(global, config)?)),
         Target::Tcp(..) | Target::Socket(_) => Ok(client),
     }
 }
 
-fn trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
+fn load_trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
     if let Some(path) = &global.ca {
         return Trust::file(path);
     }
     if let Some(path) = std::env::var_os("RINGFORT_CA") {
         return Trust::file(Path::new(&path));
     }
-    let local = authority_of(&config.data());
+
+    let local = authority_path(&config.data());
     if std::fs::File::open(&local).is_ok() {
         return Trust::file(&local);
     }
+
     Err(Failure::new(
         Exit::Usage,
         "over https:// a node is checked, and there is no authority to check it by; nothing was sent. Run `ringfort ca \

@@ -1,4 +1,4 @@
-//! `ringfort crashes`: what failed in the cluster, and each report.
+//! `ringfort crashes`: lists the cluster's crash reports, and shows or exports one.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -60,16 +60,18 @@ pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json:
     match command {
         None => list(client, &ListArguments::default(), as_json).await,
         Some(CrashesCommand::Ls(arguments)) => list(client, arguments, as_json).await,
-        Some(CrashesCommand::Show { id }) => output::answer(&one(client, id).await?, as_json, show),
+        Some(CrashesCommand::Show { id }) => {
+            output::answer(&fetch_report(client, id).await?, as_json, print_report)
+        }
         Some(CrashesCommand::Export { id }) => {
-            output::json(&one(client, id).await?);
+            output::json(&fetch_report(client, id).await?);
             Ok(())
         }
     }
 }
 
 async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
-    let named = [
+    let filters = [
         ("kind", &arguments.kind),
         ("node", &arguments.node),
         ("since", &arguments.since),
@@ -79,10 +81,11 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
     ];
     let path = with_query(
         "/v1/crashes",
-        &named.map(|(name, value)| (name, value.as_deref())),
+        &filters.map(|(name, value)| (name, value.as_deref())),
     );
+
     output::answer(
-        &client.ask(Method::GET, &path).await?,
+        &client.request(Method::GET, &path).await?,
         as_json,
         |CrashesView {
              crashes,
@@ -103,6 +106,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
                     )
                 },
             );
+
             for SilentNode { node, reason } in unheard {
                 output::note(format_args!(
                     "machine {node} did not tell all ({reason}); what only it keeps is missing"
@@ -117,7 +121,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
     )
 }
 
-async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
+async fn fetch_report(client: &Client, id: &str) -> Result<Value, Failure> {
     if id.is_empty()
         || !id
             .bytes()
@@ -128,10 +132,13 @@ async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
             "an id is as `ringfort crashes ls` shows it; nothing was asked",
         ));
     }
-    client.ask(Method::GET, &format!("/v1/crashes/{id}")).await
+
+    client
+        .request(Method::GET, &format!("/v1/crashes/{id}"))
+        .await
 }
 
-fn show(report: Report) {
+fn print_report(report: Report) {
     let Report {
         kind,
         name,
@@ -145,6 +152,7 @@ fn show(report: Report) {
         uptime_ms,
         ..
     } = report;
+
     output::line(format_args!(
         "{} on machine `{name}`: {reason}",
         kind.name()
@@ -157,7 +165,8 @@ fn show(report: Report) {
         shown(thread),
         shown(task)
     ));
-    let parts = [
+
+    let sections = [
         ("Backtrace, innermost first", report.backtrace),
         ("Threads", report.threads),
         ("Kernel", report.kernel),
@@ -166,12 +175,12 @@ fn show(report: Report) {
         ("Last lines of its log", report.log),
         ("Cut", report.cut),
     ];
-    for (name, lines) in parts {
+    for (name, lines) in sections {
         if !lines.is_empty() {
             output::line(format_args!("\n{name}"));
-            lines
-                .iter()
-                .for_each(|line| output::line(format_args!("  {line}")));
+            for line in &lines {
+                output::line(format_args!("  {line}"));
+            }
         }
     }
 }

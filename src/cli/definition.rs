@@ -38,7 +38,7 @@ impl Schedule {
     }
 }
 
-/// The values of a repeatable option replace the whole list, if there are any.
+/// Returns the values of a repeatable option if it has any, because they replace the whole list.
 pub(crate) fn given_or(given: &[String], current: Vec<String>) -> Vec<String> {
     if given.is_empty() {
         current

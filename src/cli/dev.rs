@@ -1,7 +1,7 @@
-//! `ringfort dev`: a cluster with everything under one directory, for trying it out. Its nodes are
-//! ordinary ones, each in its own process group; `dev` only starts them, imports, writes `dev.json`
-//! and stops them again. It says what it does in a few lines; what the nodes print goes into a file
-//! of each.
+//! `ringfort dev`: a trial cluster with everything under one directory. Its nodes are ordinary
+//! ones, each in its own process group. `dev` only starts them, imports files, writes `dev.json`
+//! and stops them again. It prints a few lines of its own, and each node's output goes to a log
+//! file.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -21,7 +21,7 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
 use crate::client::{Client, Target, escape};
-use crate::dev::node::{DevNode, exit_of, serving, settled, stop};
+use crate::dev::node::{DevNode, exit_from_status, stop, wait_until_serving, wait_until_settled};
 use crate::output::{Done, Failure, read};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
@@ -47,22 +47,22 @@ mod pages;
 pub(crate) mod temporary;
 mod text;
 
-/// The kernel's limit for the path of a Unix socket, its final zero left out.
+/// The kernel's limit for the path of a Unix socket, without the final zero byte.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
-/// What a client finds the node and its tokens by.
+/// The file in which clients find the endpoints and the tokens.
 const DEV_FILE: &str = "dev.json";
-/// That of the last run, until there is a new one.
-const DEV_FILE_BEFORE: &str = "dev.json.before";
-/// Whom the console's link signs in.
+/// Holds the previous run's `dev.json` until the new one is written.
+const PREVIOUS_DEV_FILE: &str = "dev.json.before";
+/// The user whom the console's link signs in.
 const DEV_USER: &str = "dev";
-/// Where everything is unless it is said otherwise.
+/// The default of `--data`.
 const DEV_DIR: &str = "./ringfort-dev";
 
 /// `ringfort dev`.
 #[derive(Args, Debug)]
 pub struct DevArguments {
     /// How many machines [default: as many as the directory has, or one]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MOST)))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u8>,
     /// Directory for everything; made where it is missing
     #[arg(long, value_name = "DIR", default_value = DEV_DIR)]
@@ -79,7 +79,7 @@ pub struct DevArguments {
     app: Option<PathBuf>,
 }
 
-/// `BUCKET=FILE[:KEYFIELD]`.
+/// Parses `BUCKET=FILE[:KEYFIELD]`.
 fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
@@ -88,6 +88,7 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
         .next()
         .zip(parts.next())
         .ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
+
     let mut parts = rest.rsplitn(2, |byte| *byte == b':');
     let (file, key) = match parts.next().zip(parts.next()) {
         // The colon may belong to the name, as in `log-12:00.csv`.
@@ -96,6 +97,7 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
         }
         Some(_) | None => (rest, None),
     };
+
     Ok(ImportArguments {
         bucket: text(bucket),
         file: path(file),
@@ -105,32 +107,35 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
 }
 
 fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
-    let empty = || Failure::new(Exit::BadData, format!("{} is empty", import.file.display()));
-    Some(ImportFile::open(import)?)
-        .filter(|file| !file.is_empty())
-        .ok_or_else(empty)
+    let file = ImportFile::open(import)?;
+    if file.is_empty() {
+        let message = format!("{} is empty", import.file.display());
+        return Err(Failure::new(Exit::BadData, message));
+    }
+    Ok(file)
 }
 
-/// What an earlier `dev` left behind.
+/// The tokens in the `dev.json` of an earlier run.
 #[derive(Deserialize)]
-struct Before {
+struct PreviousTokens {
     admin_token: String,
     device_token: String,
 }
 
-/// As many as one machine should be asked for.
-const NODES_MOST: u8 = 9;
+/// The most nodes that one machine is expected to run.
+const NODES_MAX: u8 = 9;
 
 /// Runs `ringfort dev` until it is stopped.
 ///
 /// # Errors
-/// Where a node does not start, or of a file nothing can be imported.
+/// Fails if a node does not start, or if no row of a file can be imported.
 pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let dir = &arguments.data;
     let failed = |error: io::Error| Failure::io(dir.display(), &error);
-    let mut nodes: Vec<DevNode> = (1..=count(arguments))
-        .map(|number| DevNode::of(arguments, number))
+    let mut nodes: Vec<DevNode> = (1..=node_count(arguments))
+        .map(|number| DevNode::new(arguments, number))
         .collect();
+
     for dir in nodes.iter().map(|node| &node.data).chain([dir]) {
         data_dir::refuse_root(dir)
             .map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
@@ -146,11 +151,13 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
         }
         data_dir::make(&node.data).map_err(failed)?;
     }
-    // Before anything of another dev's is touched.
+
+    // Lock the directory before touching any file of another `ringfort dev`.
     let _lock =
         data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
-    let before = put_aside(dir).map_err(failed)?;
-    let nothing = |Failure { exit, message, .. }| {
+    let previous = take_previous_tokens(dir).map_err(failed)?;
+
+    let not_started = |Failure { exit, message, .. }| {
         Failure::new(exit, format!("{message}; nothing was started"))
     };
     let files = arguments
@@ -158,49 +165,50 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
         .iter()
         .map(open_import)
         .collect::<Result<_, _>>()
-        .map_err(nothing)?;
-    has_old_ports(&nodes)
-        .and_then(|()| has_ports(&nodes))
-        .map_err(nothing)?;
-    arguments
-        .app
-        .as_deref()
-        .map_or(Ok(()), app::check_directory)
-        .map_err(nothing)?;
+        .map_err(not_started)?;
+    check_ports_unchanged(&nodes).map_err(not_started)?;
+    check_ports_free(&nodes).map_err(not_started)?;
+    if let Some(source) = &arguments.app {
+        app::check_directory(source).map_err(not_started)?;
+    }
+
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
         unix::signal(SignalKind::terminate()).map_err(failed)?,
     ];
     let result = tokio::select! {
-        result = run(arguments, files, &mut nodes, before, global) => result,
-        () = any(&mut signals) => Ok(()),
+        result = run(arguments, files, &mut nodes, previous, global) => result,
+        () = wait_for_signal(&mut signals) => Ok(()),
     };
-    // The last one first, so that the first one has somebody to tell for as long as it can.
-    let mut in_order = true;
+
+    // Stop the nodes in reverse order, so that the first node stops last.
+    let mut stopped_cleanly = true;
     for node in nodes.iter_mut().rev() {
         if let Some(child) = &mut node.child {
-            in_order &= stop(child).await;
+            stopped_cleanly &= stop(child).await;
         }
         if let Some(log) = &mut node.log {
-            log.end().await;
+            log.drain().await;
         }
     }
-    if result.is_ok() && in_order {
+
+    if result.is_ok() && stopped_cleanly {
         output::note("stopped in order; the same command goes on with what is stored");
     }
     result
 }
 
-/// As many nodes as are wished, or as there are.
-fn count(arguments: &DevArguments) -> u8 {
-    let is_there = |number: &u8| !DevNode::of(arguments, *number).is_new();
+/// Returns the value of `--nodes`, or else the number of nodes in the directory, at least one.
+fn node_count(arguments: &DevArguments) -> u8 {
+    let exists = |number: &u8| !DevNode::new(arguments, *number).is_new();
     arguments
         .nodes
-        .unwrap_or_else(|| (1..=NODES_MOST).take_while(is_there).last().unwrap_or(1))
+        .unwrap_or_else(|| (1..=NODES_MAX).take_while(exists).last().unwrap_or(1))
 }
 
-/// Nodes that all move at once do not find each other again.
-fn has_old_ports(nodes: &[DevNode]) -> Done {
+/// Refuses new ports for an existing cluster, because nodes that all change their addresses at once
+/// do not find each other again.
+fn check_ports_unchanged(nodes: &[DevNode]) -> Done {
     let [first, second, ..] = nodes else {
         return Ok(());
     };
@@ -215,54 +223,60 @@ fn has_old_ports(nodes: &[DevNode]) -> Done {
     }
 }
 
-/// Says that a port for devices is taken before any node starts. One among nodes may be free again
-/// in a moment: a node tries that again by itself.
-fn has_ports(nodes: &[DevNode]) -> Done {
+/// Reports a client port that is in use before any node starts. Peer ports are not checked, because
+/// they may be free again in a moment, and a node retries them by itself.
+fn check_ports_free(nodes: &[DevNode]) -> Done {
     for port in nodes.iter().map(|node| node.http) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            let what_to_do =
-                "give another --port, or stop what has it, perhaps another `ringfort dev`";
+            let advice = "give another --port, or stop what has it, perhaps another `ringfort dev`";
             return Err(Failure::new(
                 Exit::Unavailable,
-                format!("port {port}: {error}; {what_to_do}"),
+                format!("port {port}: {error}; {advice}"),
             ));
         }
     }
     Ok(())
 }
 
-/// Starts everything, says so, and returns only where the only node ends by itself.
+/// Starts and prepares the cluster, and then watches it. Returns only on a failure, such as the end
+/// of the only node.
 async fn run(
     arguments: &DevArguments,
     files: Vec<ImportFile>,
     nodes: &mut [DevNode],
-    before: Option<Before>,
+    previous: Option<PreviousTokens>,
     global: &Global,
 ) -> Done {
     let dir = &arguments.data;
-    let (new, there): (Vec<&DevNode>, Vec<&DevNode>) = nodes.iter().partition(|node| node.is_new());
+    let (new, existing): (Vec<&DevNode>, Vec<&DevNode>) =
+        nodes.iter().partition(|node| node.is_new());
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
-    output::note(text::beginning(dir, &names(there), &names(new)));
+    output::note(text::start_message(dir, &names(existing), &names(new)));
+
     start_all(arguments, nodes, global.verbose).await?;
-    let mut document = prepare(arguments, files, nodes, before, global.verbose).await?;
+    let mut document = prepare(arguments, files, nodes, previous, global.verbose).await?;
+
     let mut app = None;
     if let Some(source) = &arguments.app {
         app.insert(app::DevApp::start(source, dir, nodes).await?)
             .describe(&mut document);
     }
+
     write_dev_file(dir, &document)?;
-    // Kept for nothing, if it stays: the next start puts the new one in its place.
-    let _stays = std::fs::remove_file(dir.join(DEV_FILE_BEFORE));
+    // A leftover file is harmless, because the next start replaces it.
+    let _ignored = std::fs::remove_file(dir.join(PREVIOUS_DEV_FILE));
+
     if global.json {
         output::json(&document);
     } else {
-        tell(arguments, nodes, &document).await;
+        print_instructions(arguments, nodes, &document).await;
     }
+
     let Some(app) = app else {
-        return watch(nodes).await;
+        return watch_nodes(nodes).await;
     };
     tokio::select! {
-        ended = watch(nodes) => ended,
+        ended = watch_nodes(nodes) => ended,
         ended = app.follow(dir, document) => ended,
     }
 }
@@ -272,29 +286,29 @@ fn write_dev_file(dir: &Path, document: &Value) -> Done {
         .map_err(|error| Failure::io(dir.display(), &error))
 }
 
-/// Tells of each node that ends. Returns only if that was the only one.
-async fn watch(nodes: &mut [DevNode]) -> Done {
+/// Reports each node that ends. Returns only if the cluster has a single node.
+async fn watch_nodes(nodes: &mut [DevNode]) -> Done {
     if let [only] = nodes {
         let status = only.ended().await;
         return Err(Failure::new(
-            exit_of(status),
-            only.is_over("the node", status),
+            exit_from_status(status),
+            only.describe_end("the node", status),
         ));
     }
-    // One of several may be killed: that is what they are for. Who is killed stays down.
+    // Users kill one of several nodes to try out a failure, so it stays down and the rest run on.
     let ends = nodes.iter_mut().map(async |node| {
         let status = node.ended().await;
-        node.is_over(&node.name(), status)
+        node.describe_end(&node.name(), status)
     });
     let mut ends: FuturesUnordered<_> = ends.collect();
-    while let Some(over) = ends.next().await {
-        output::note(over);
+    while let Some(message) = ends.next().await {
+        output::note(message);
     }
     std::future::pending().await
 }
 
-/// Starts the nodes that are there, and has the others join; returns when every one serves and sees
-/// every other, and the data is where it is to be.
+/// Starts the existing nodes, and joins the new ones. Returns when all nodes serve and see each
+/// other, and no data is moving.
 async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: bool) -> Done {
     let failed = |error: io::Error| Failure::io(arguments.data.display(), &error);
     for node in nodes
@@ -303,96 +317,112 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     {
         node.start(None, verbose).map_err(failed)?;
     }
+
     for node in nodes.iter_mut().filter(|node| node.child.is_some()) {
-        serving(node).await?;
-        node.remember().map_err(failed)?;
+        wait_until_serving(node).await?;
+        node.save_addresses().map_err(failed)?;
     }
-    for at in 1..nodes.len() {
+
+    for index in 1..nodes.len() {
         let Some((first, rest)) = nodes.split_first_mut() else {
             return Ok(());
         };
-        let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else {
+        let Some(node) = rest.get_mut(index - 1).filter(|node| node.child.is_none()) else {
             continue;
         };
+
         let token = arguments.data.join(format!("n{}.join", node.number));
         let request = CreateInviteRequest {
             ttl: Some("10m".to_owned()),
             replaces: None,
             gone_for_good: false,
         };
-        let invite: Invitation =
-            read(&order(&first.local(), Method::POST, "/v1/invites", &request).await?)?;
+        let invite: Invitation = read(
+            &request_with_retries(
+                &first.control_client(),
+                Method::POST,
+                "/v1/invites",
+                &request,
+            )
+            .await?,
+        )?;
         data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
+
         node.start(Some(&token), verbose).map_err(failed)?;
-        serving(node).await?;
-        node.remember().map_err(failed)?;
-        // It opens nothing any more.
+        wait_until_serving(node).await?;
+        node.save_addresses().map_err(failed)?;
+
+        // The invitation is used up.
         std::fs::remove_file(&token).map_err(failed)?;
     }
-    settled(nodes).await?;
+
+    wait_until_settled(nodes).await?;
     if let [first, _, ..] = nodes {
-        let status: Status = first.local().get("/v1/status").await?;
-        text::together(nodes.len(), status.survives.machines.into())
+        let status: Status = first.control_client().get("/v1/status").await?;
+        text::fault_tolerance_message(nodes.len(), status.survives.machines.into())
             .iter()
             .for_each(output::note);
     }
     Ok(())
 }
 
-/// The tokens of the last run. Its `dev.json` goes out of the way: who waits for the file must not
-/// find an old one. It is kept under another name until the new one is there, so that a start that
-/// fails loses no token.
-fn put_aside(dir: &Path) -> io::Result<Option<Before>> {
-    match std::fs::rename(dir.join(DEV_FILE), dir.join(DEV_FILE_BEFORE)) {
+/// Returns the tokens of the previous run, and renames its `dev.json`, because a script that waits
+/// for that file must not find an old one. The renamed file stays until the new one is written, so
+/// that a failed start loses no token.
+fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
+    match std::fs::rename(dir.join(DEV_FILE), dir.join(PREVIOUS_DEV_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let before = std::fs::read(dir.join(DEV_FILE_BEFORE)).ok();
-    Ok(before.and_then(|text| serde_json::from_slice(&text).ok()))
+
+    let previous = std::fs::read(dir.join(PREVIOUS_DEV_FILE)).ok();
+    Ok(previous.and_then(|text| serde_json::from_slice(&text).ok()))
 }
 
-async fn any(signals: &mut [unix::Signal; 2]) {
-    let [a, b] = signals;
+async fn wait_for_signal(signals: &mut [unix::Signal; 2]) {
+    let [interrupt, terminate] = signals;
     tokio::select! {
-        _ = a.recv() => {}
-        _ = b.recv() => {}
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
     }
 }
 
-/// Makes tokens where there are none, imports, and describes it all.
+/// Creates any missing tokens, imports the files, and returns the content of `dev.json`.
 async fn prepare(
     arguments: &DevArguments,
     files: Vec<ImportFile>,
     nodes: &[DevNode],
-    before: Option<Before>,
+    previous: Option<PreviousTokens>,
     verbose: bool,
 ) -> Result<Value, Failure> {
     let Some(first) = nodes.first() else {
         return Ok(Value::Null);
     };
     let url = &first.url;
-    let local = first.local();
-    let known = match before {
-        Some(before) if patiently(|| is_valid(url, &before.admin_token)).await? => {
-            Some((before.admin_token, before.device_token))
+    let control_client = first.control_client();
+
+    let valid_tokens = match previous {
+        Some(previous) if with_retries(|| is_token_valid(url, &previous.admin_token)).await? => {
+            Some((previous.admin_token, previous.device_token))
         }
         Some(_) | None => None,
     };
-    let (admin_token, device_token) = match known {
+    let (admin_token, device_token) = match valid_tokens {
         Some(tokens) => tokens,
         None => (
-            make_token(&local, "dev-admin", &[Scope::Admin]).await?,
-            make_token(
-                &local,
+            create_token(&control_client, "dev-admin", &[Scope::Admin]).await?,
+            create_token(
+                &control_client,
                 "dev-device",
                 &[Scope::DeviceRead, Scope::DeviceWrite],
             )
             .await?,
         ),
     };
+
     for (import, file) in arguments.import.iter().zip(files) {
         let report = transfer::upload(
-            &local,
+            &control_client,
             &ImportArguments {
                 plain: verbose,
                 ..import.clone()
@@ -400,61 +430,64 @@ async fn prepare(
             file,
         )
         .await;
-        let named = |Failure { exit, message, .. }| {
+        let with_file_name = |Failure { exit, message, .. }| {
             Failure::new(exit, format!("{}: {message}", import.file.display()))
         };
-        let said = text::imported(import, &read(&report.map_err(named)?)?);
-        output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
+        let summary = text::import_summary(import, &read(&report.map_err(with_file_name)?)?);
+        output::note(summary.map_err(|message| Failure::new(Exit::BadData, message))?);
     }
-    let sign_in = sign_in_path(&local).await?;
-    let mut described = Vec::new();
+
+    let sign_in = sign_in_path(&control_client).await?;
+    let mut node_documents = Vec::new();
     for node in nodes {
-        described.push(describe(node).await?);
+        node_documents.push(describe_node(node).await?);
     }
     let endpoints: Vec<&String> = nodes.iter().map(|node| &node.url).collect();
+
     Ok(json!({
         "endpoints": endpoints,
         "admin_token": admin_token,
         "device_token": device_token,
         "console": format!("{url}{sign_in}"),
-        "nodes": described,
+        "nodes": node_documents,
     }))
 }
 
-async fn describe(node: &DevNode) -> Result<Value, Failure> {
-    let status: Status = node.local().get("/v1/status").await?;
+async fn describe_node(node: &DevNode) -> Result<Value, Failure> {
+    let status: Status = node.control_client().get("/v1/status").await?;
     Ok(json!({
         "id": status.node,
         "name": status.name,
         "pid": node.pid(),
         "worker_pid": status.worker_pid,
-        // Whoever reads it may be somewhere else.
+        // The path is absolute, because the reader may run in another directory.
         "data": std::path::absolute(&node.data).map_err(|error| Failure::io(node.data.display(), &error))?,
         "url": node.url,
     }))
 }
 
-async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
+async fn is_token_valid(url: &str, token: &str) -> Result<bool, Failure> {
     let client = Client::new(Target::parse(url)?, Some(Redacted::new(token.to_owned())));
-    match client.ask(Method::GET, "/v1/tokens").await {
+    match client.request(Method::GET, "/v1/tokens").await {
         Ok(_) => Ok(true),
         Err(failure) if failure.exit == Exit::Denied => Ok(false),
         Err(failure) => Err(failure),
     }
 }
 
-/// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks
-/// again.
-async fn order(
-    local: &Client,
+/// Sends a change, with retries: on a busy machine the nodes may not respond to their leader in
+/// time.
+async fn request_with_retries(
+    control_client: &Client,
     method: Method,
     path: &str,
     document: &impl Serialize,
 ) -> Result<Value, Failure> {
-    patiently(|| local.tell(method.clone(), path, document)).await
+    with_retries(|| control_client.request_with_body(method.clone(), path, document)).await
 }
 
-async fn patiently<T, F: Future<Output = Result<T, Failure>>>(
+/// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`].
+async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request: impl Fn() -> F,
 ) -> Result<T, Failure> {
     for _ in 0..10 {
@@ -462,53 +495,65 @@ async fn patiently<T, F: Future<Output = Result<T, Failure>>>(
             Err(failure) if failure.exit == Exit::TryAgain => {
                 tokio::time::sleep(Duration::from_secs(1)).await
             }
-            done => return done,
+            result => return result,
         }
     }
     request().await
 }
 
-/// A token of this name, replacing one whose secret is lost.
-async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
+/// Creates a token. An existing token of this name is replaced, because its secret is lost.
+async fn create_token(
+    control_client: &Client,
+    name: &str,
+    scopes: &[Scope],
+) -> Result<String, Failure> {
     let document = CreateTokenRequest {
         name: name.to_owned(),
         scopes: scopes.to_vec(),
         only: Vec::new(),
         ttl: None,
     };
-    let made = match order(local, Method::POST, "/v1/tokens", &document).await {
-        Ok(made) => made,
-        Err(_taken) => {
-            local
-                .ask(Method::DELETE, &format!("/v1/tokens/{name}"))
-                .await?;
-            order(local, Method::POST, "/v1/tokens", &document).await?
-        }
-    };
-    Ok(read::<CreatedToken>(&made)?.token)
+    let response =
+        match request_with_retries(control_client, Method::POST, "/v1/tokens", &document).await {
+            Ok(response) => response,
+            Err(_name_in_use) => {
+                control_client
+                    .request(Method::DELETE, &format!("/v1/tokens/{name}"))
+                    .await?;
+                request_with_retries(control_client, Method::POST, "/v1/tokens", &document).await?
+            }
+        };
+    Ok(read::<CreatedToken>(&response)?.token)
 }
 
-/// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not
-/// there.
-async fn sign_in_path(local: &Client) -> Result<String, Failure> {
+/// Returns the path of a link that signs a browser in once. The user has no password, so none can
+/// be guessed.
+async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
     let user = PutUserRequest {
         password: None,
         scopes: Some(vec![Scope::Admin]),
         groups: None,
     };
-    order(local, Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
+    request_with_retries(
+        control_client,
+        Method::PUT,
+        &format!("/v1/users/{DEV_USER}"),
+        &user,
+    )
+    .await?;
+
     let link = SignInLinkRequest {
         user: DEV_USER.to_owned(),
         ttl: Some("24h".to_owned()),
     };
-    Ok(
-        read::<CreatedSignInLink>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?
-            .path,
-    )
+    Ok(read::<CreatedSignInLink>(
+        &request_with_retries(control_client, Method::POST, "/v1/sign-in-links", &link).await?,
+    )?
+    .path)
 }
 
-/// Where to look, and a command that works when it is pasted.
-async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
+/// Prints the console's link, the paths of the logs, and an example command to paste.
+async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
     let text = |pointer: &str| {
         document
             .pointer(pointer)
@@ -516,14 +561,15 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
             .unwrap_or_default()
     };
     let Some(first) = nodes.first() else { return };
-    let is_here = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
-    let here = if is_here {
+
+    let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
+    let data_prefix = if is_default_dir {
         String::new()
     } else {
         format!("RINGFORT_DATA={} ", first.data.display())
     };
-    let try_it = match some_key(&first.local(), &arguments.import).await {
-        Some((bucket, key)) => text::read(&first.url, text("/device_token"), &bucket, &key),
+    let example = match find_example_key(&first.control_client(), &arguments.import).await {
+        Some((bucket, key)) => text::curl_command(&first.url, text("/device_token"), &bucket, &key),
         None => {
             "nothing is stored yet: make a bucket in the console, or start with --import BUCKET=FILE.csv".to_owned()
         }
@@ -534,22 +580,26 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
         .map(|node| format!(", {}.log", node.name()))
         .collect::<String>();
     let logs = format!("{}{others}", first.log_path().display());
+
     output::line(format_args!("\nConsole:  {}", text("/console")));
     output::line(format_args!(
-        "          opens once, signed in; `{here}ringfort user link {DEV_USER}` prints another link"
+        "          opens once, signed in; `{data_prefix}ringfort user link {DEV_USER}` prints another link"
     ));
     if arguments.app.is_none() {
-        output::line(format_args!("Try it:   {try_it}"));
+        output::line(format_args!("Try it:   {example}"));
     }
     output::line(format_args!("Logs:     {logs} (-v shows them here)"));
     output::line("Stop:     Ctrl-C; the same command goes on with what is stored");
 }
 
-/// A key to try, of what was imported if there is one.
-async fn some_key(local: &Client, imports: &[ImportArguments]) -> Option<(String, String)> {
+/// Returns a bucket and a key for the example command, preferably from an import.
+async fn find_example_key(
+    control_client: &Client,
+    imports: &[ImportArguments],
+) -> Option<(String, String)> {
     let mut buckets: Vec<String> = imports.iter().map(|import| import.bucket.clone()).collect();
     buckets.extend(
-        local
+        control_client
             .get::<Buckets>("/v1/buckets")
             .await
             .ok()?
@@ -557,8 +607,9 @@ async fn some_key(local: &Client, imports: &[ImportArguments]) -> Option<(String
             .into_iter()
             .map(|bucket| bucket.name),
     );
+
     for bucket in buckets {
-        let page: ListPage = local
+        let page: ListPage = control_client
             .get(&format!("/v1/kv/{}?limit=1", escape(bucket.as_bytes())))
             .await
             .ok()?;

@@ -75,7 +75,7 @@ pub async fn run(
         DeviceCommand::Rm { fleet, id } => {
             let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
             client()?
-                .ask(
+                .request(
                     Method::DELETE,
                     &format!("/v1/fleets/{fleet}/devices/{escaped_id}"),
                 )
@@ -103,26 +103,25 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
         ("within", within),
         ("after", after),
     ] {
-        path.extend(
-            value
-                .as_ref()
-                .map(|value| format!("&{name}={}", escape(value.as_bytes()))),
-        );
+        if let Some(value) = value {
+            path.push_str(&format!("&{name}={}", escape(value.as_bytes())));
+        }
     }
 
     output::answer(
-        &client.ask(Method::GET, &path).await?,
+        &client.request(Method::GET, &path).await?,
         as_json,
         |list: DeviceList| {
-            let row = |it: DeviceRow| {
-                let alarms = it
-                    .error
-                    .map_or_else(|| it.alarms.join(","), |error| format!("unknown: {error}"));
+            let row = |device: DeviceRow| {
+                let alarms = device.error.map_or_else(
+                    || device.alarms.join(","),
+                    |error| format!("unknown: {error}"),
+                );
                 [
-                    it.id,
-                    text(it.fleet),
-                    it.state,
-                    text(it.last_contact),
+                    device.id,
+                    text(device.fleet),
+                    device.state,
+                    text(device.last_contact),
                     alarms,
                 ]
             };
@@ -136,20 +135,19 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
             if let Some(next) = list.next {
                 output::note(format_args!("more may follow: --after {next:?}"));
             }
+
             let mut warnings = Vec::from_iter(
                 list.unanswered
                     .iter()
                     .map(|it| format!("{} is left out: {}", it.machine, it.why)),
             );
-            warnings
-                .extend(list.is_truncated.then(|| {
-                    "only the first 1,000 objects of each alarm were searched".to_owned()
-                }));
-            warnings.extend(
-                list.counts
-                    .is_full
-                    .then(|| "a machine lists no further devices".to_owned()),
-            );
+            if list.is_truncated {
+                warnings
+                    .push("only the first 1,000 objects of each alarm were searched".to_owned());
+            }
+            if list.counts.is_full {
+                warnings.push("a machine lists no further devices".to_owned());
+            }
             output::warnings(&warnings);
         },
     )

@@ -24,9 +24,11 @@ use ringfort_runtime::program::TARGET;
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+
     if let Command::Alone(options) = &arguments.command {
         return runtime.block_on(alone::alone(options, &arguments.global));
     }
+
     runtime
         .block_on(run_client(arguments, &arguments.command))
         .map(|()| Exit::Ok.code())
@@ -52,7 +54,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Crashes { command } => {
             crashes::crashes(&client()?, command.as_ref(), as_json).await
         }
-        Command::Bundle(command) => bundles(command, client, as_json).await,
+        Command::Bundle(command) => run_bundle_command(command, client, as_json).await,
         Command::Hub { command } => hub::run(&client()?, command.as_ref(), as_json).await,
         Command::Mail(command) => bundle::mail(&client()?, command).await,
         Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
@@ -78,7 +80,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Source(command) => sources::source(&client()?, command, as_json).await,
         Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,
         Command::Export(options) => transfer::export(&client()?, options).await,
-        Command::Backup(options) => backup::make(&client()?, options).await,
+        Command::Backup(options) => backup::create(&client()?, options).await,
         Command::Backups { command } => backup::run(&client()?, command.as_ref(), as_json).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
         Command::Promote => backup::promote(&client()?, as_json).await,
@@ -115,8 +117,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     }
 }
 
-/// Reading a file needs no running node.
-async fn bundles(
+/// Runs `ringfort bundle`. The subcommands that read a file need no running node.
+async fn run_bundle_command(
     command: &BundleCommand,
     client: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
@@ -129,15 +131,17 @@ async fn bundles(
     {
         return bundle::open(bundle, key.as_deref(), output.as_deref());
     }
+
     if let BundleCommand::Summary { files, key } = command
         && !files.is_empty()
     {
         return bundle::summary::print(files, key.as_deref());
     }
+
     bundle::bundle(&client()?, command, as_json).await
 }
 
-/// Some of these commands need no running node.
+/// Runs `ringfort config`. Its subcommands `show` and `check` need no running node.
 async fn config(
     command: &ConfigCommand,
     client: impl Fn() -> Result<Client, Failure>,
@@ -160,6 +164,7 @@ async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
         let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING))?;
         return output::raw(&file).map_err(|error| Failure::io("standard output", &error));
     }
+
     status::version(as_json).await;
     Ok(())
 }

@@ -33,18 +33,20 @@ pub struct DoctorArguments {
 /// Runs `ringfort doctor`.
 ///
 /// # Errors
-/// 3 where a check failed, 4 where one warned, others where the doctor itself could not work.
+/// Fails with [`Exit::CheckFailed`] if a check failed, with [`Exit::CheckWarned`] if one warned,
+/// and with another status if the checks could not run.
 pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
     let config = arguments.place.load_to_write()?;
     let data = config.data();
     if arguments.accept_loss {
         return accept_loss(&data, as_json).await;
     }
+
     match offline::examine(&data) {
         Ok(examination) => report(&json!(examination), as_json),
         Err(OfflineError::InUse) => {
-            let running = Client::new(Target::Socket(config.control_socket()), None);
-            report(&running.ask(Method::GET, "/v1/doctor").await?, as_json)
+            let client = Client::new(Target::Socket(config.control_socket()), None);
+            report(&client.request(Method::GET, "/v1/doctor").await?, as_json)
         }
         Err(OfflineError::Failed(message)) => Err(Failure::new(Exit::Io, message)),
     }
@@ -56,13 +58,14 @@ fn report(document: &Value, as_json: bool) -> Done {
             .into_iter()
             .map(|it| vec![shown(it.verdict).to_uppercase(), it.name, it.detail]);
         output::table(&rows.collect::<Vec<_>>());
-        damaged.iter().for_each(|it| {
+        for key in &damaged {
             output::line(format_args!(
                 "  corrupt: {}/{}: {}",
-                it.bucket, it.key, it.reason
-            ))
-        });
+                key.bucket, key.key, key.reason
+            ));
+        }
     })?;
+
     match read::<Examination>(document)?.verdict() {
         Verdict::Ok => Ok(()),
         Verdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
@@ -143,8 +146,9 @@ fn print_losses(report: &RepairReport, as_json: bool) -> Done {
         if lost.is_empty() {
             output::line("nothing is lost");
         }
-        lost.iter()
-            .for_each(|loss| output::line(format_args!("lost: {loss}")));
+        for loss in &lost {
+            output::line(format_args!("lost: {loss}"));
+        }
         notes.iter().for_each(output::line);
     })
 }

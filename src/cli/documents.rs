@@ -18,7 +18,7 @@ use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView
 use ringfort_net::client::full_body;
 use ringfort_proto::documents::routes;
 
-const ROUTES: &str = "/v1/routes";
+const ROUTES_PATH: &str = "/v1/routes";
 
 #[derive(Subcommand, Debug)]
 pub enum DocumentCommand {
@@ -31,7 +31,7 @@ pub enum DocumentCommand {
         /// The name of the document
         name: String,
         #[command(flatten)]
-        upload: Upload,
+        upload: UploadArguments,
     },
     /// Print the version in force
     #[command(visible_alias = "show")]
@@ -39,21 +39,21 @@ pub enum DocumentCommand {
         /// The name of the document
         name: String,
         #[command(flatten)]
-        which: Which,
+        which: VersionSelector,
     },
     /// List the versions, the latest first
     Versions {
         /// The name of the document
         name: String,
         #[command(flatten)]
-        page: Page,
+        page: VersionsArguments,
     },
     /// Show what differs between two versions
     Diff {
         /// The name of the document
         name: String,
         #[command(flatten)]
-        pair: Pair,
+        pair: DiffArguments,
     },
     /// Cancel a staged version
     Cancel {
@@ -68,7 +68,7 @@ pub enum DocumentCommand {
         /// The name of the document
         name: String,
         #[command(flatten)]
-        terms: Terms,
+        terms: ChangeArguments,
     },
     /// Take the seal of history back to the present, after the clocks were wrong
     ResetSeal,
@@ -77,10 +77,10 @@ pub enum DocumentCommand {
 #[derive(Subcommand, Debug)]
 pub enum RouteCommand {
     /// Print the table
-    Show(Which),
+    Show(VersionSelector),
     /// Replace the whole table, at once or from a later time
     #[command(visible_alias = "set")]
-    Put(Upload),
+    Put(UploadArguments),
     /// Show where a path leads, and by which rule
     Try {
         /// What follows /d, such as /stations/EDDF
@@ -90,9 +90,9 @@ pub enum RouteCommand {
         at: Option<String>,
     },
     /// List the versions, the latest first
-    Versions(Page),
+    Versions(VersionsArguments),
     /// Show what differs between two versions
-    Diff(Pair),
+    Diff(DiffArguments),
     /// Cancel a staged table
     Cancel {
         /// The version
@@ -101,7 +101,7 @@ pub enum RouteCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct Terms {
+pub struct ChangeArguments {
     /// When the change takes effect, such as 2026-12-20T02:00:00+01:00 [default: at once]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
@@ -111,11 +111,11 @@ pub struct Terms {
 }
 
 #[derive(Args, Debug)]
-pub struct Upload {
+pub struct UploadArguments {
     /// The file; `-` reads standard input
     file: PathBuf,
     #[command(flatten)]
-    terms: Terms,
+    terms: ChangeArguments,
     /// Its content type [default: JSON for a .json file, else by its content]
     #[arg(long = "type", value_name = "TYPE")]
     content_type: Option<String>,
@@ -125,7 +125,7 @@ pub struct Upload {
 }
 
 #[derive(Args, Debug)]
-pub struct Which {
+pub struct VersionSelector {
     /// What is in force at this time, such as 2026-12-18T14:05:00Z
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
@@ -135,43 +135,47 @@ pub struct Which {
 }
 
 #[derive(Args, Debug)]
-pub struct Page {
+pub struct VersionsArguments {
     /// Only versions below this number
     #[arg(long, value_name = "VERSION")]
     before: Option<String>,
 }
 
 #[derive(Args, Debug)]
-pub struct Pair {
+pub struct DiffArguments {
     /// The older version [default: the one that the newer replaces]
     old: Option<String>,
     /// The newer version [default: the latest]
     new: Option<String>,
 }
 
-fn path_of(name: &str) -> String {
+fn document_path(name: &str) -> String {
     format!("/v1/documents/{}", escape(name.as_bytes()))
 }
 
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
         DocumentCommand::Ls => output::answer(
-            &client.ask(Method::GET, "/v1/documents").await?,
+            &client.request(Method::GET, "/v1/documents").await?,
             as_json,
             print_documents,
         ),
-        DocumentCommand::Put { name, upload } => put(client, &path_of(name), upload, as_json).await,
-        DocumentCommand::Get { name, which } => get(client, &path_of(name), which).await,
-        DocumentCommand::Versions { name, page } => {
-            versions(client, &path_of(name), page, as_json).await
+        DocumentCommand::Put { name, upload } => {
+            put(client, &document_path(name), upload, as_json).await
         }
-        DocumentCommand::Diff { name, pair } => diff(client, &path_of(name), pair).await,
-        DocumentCommand::Cancel { name, number } => cancel(client, &path_of(name), *number).await,
+        DocumentCommand::Get { name, which } => get(client, &document_path(name), which).await,
+        DocumentCommand::Versions { name, page } => {
+            versions(client, &document_path(name), page, as_json).await
+        }
+        DocumentCommand::Diff { name, pair } => diff(client, &document_path(name), pair).await,
+        DocumentCommand::Cancel { name, number } => {
+            cancel(client, &document_path(name), *number).await
+        }
         DocumentCommand::Rm { name, terms } => {
-            change(
+            send_change(
                 client,
                 Method::DELETE,
-                &with_query(&path_of(name), &[("from", terms.from.as_deref())]),
+                &with_query(&document_path(name), &[("from", terms.from.as_deref())]),
                 terms,
                 ("", Vec::new()),
             )
@@ -183,7 +187,7 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
             Ok(())
         }
         DocumentCommand::ResetSeal => {
-            client.ask(Method::POST, "/v1/seal/reset").await?;
+            client.request(Method::POST, "/v1/seal/reset").await?;
             output::note("history is sealed up to the present at most");
             Ok(())
         }
@@ -192,17 +196,21 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
 
 pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
     match command {
-        RouteCommand::Show(which) => get(client, ROUTES, which).await,
-        RouteCommand::Put(upload) => put(client, ROUTES, upload, as_json).await,
-        RouteCommand::Versions(page) => versions(client, ROUTES, page, as_json).await,
-        RouteCommand::Diff(pair) => diff(client, ROUTES, pair).await,
-        RouteCommand::Cancel { number } => cancel(client, ROUTES, *number).await,
+        RouteCommand::Show(which) => get(client, ROUTES_PATH, which).await,
+        RouteCommand::Put(upload) => put(client, ROUTES_PATH, upload, as_json).await,
+        RouteCommand::Versions(page) => versions(client, ROUTES_PATH, page, as_json).await,
+        RouteCommand::Diff(pair) => diff(client, ROUTES_PATH, pair).await,
+        RouteCommand::Cancel { number } => cancel(client, ROUTES_PATH, *number).await,
         RouteCommand::Try { path, at } => {
             let path = with_query(
                 "/v1/routes/try",
                 &[("path", Some(path)), ("at", at.as_deref())],
             );
-            output::answer(&client.ask(Method::GET, &path).await?, as_json, print_trial)
+            output::answer(
+                &client.request(Method::GET, &path).await?,
+                as_json,
+                print_route_test,
+            )
         }
     }
 }
@@ -211,16 +219,17 @@ fn print_raw(bytes: &[u8]) -> Done {
     output::raw(bytes).map_err(|error| Failure::io("standard output", &error))
 }
 
-async fn change(
+async fn send_change(
     client: &Client,
     method: Method,
     path: &str,
-    terms: &Terms,
+    terms: &ChangeArguments,
     (content_type, body): (&str, Vec<u8>),
 ) -> Result<Value, Failure> {
     let etag = terms.if_match.map(|number| format!("\"{number}\""));
     let mut headers = vec![("content-type", content_type)];
     headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
+
     client
         .send(method, path, &headers, full_body(body))
         .await?
@@ -228,13 +237,15 @@ async fn change(
         .await
 }
 
-async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Done {
+async fn put(client: &Client, path: &str, upload: &UploadArguments, as_json: bool) -> Done {
     let body = secret::read_whole(&upload.file, routes::SENT_BYTES_MAX)?;
-    let by_name = if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") {
-        "application/json"
-    } else {
-        ""
-    };
+    let default_content_type =
+        if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") {
+            "application/json"
+        } else {
+            ""
+        };
+
     let path = with_query(
         path,
         &[
@@ -242,14 +253,21 @@ async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Don
             ("empty", upload.empty.then_some("yes")),
         ],
     );
-    let receipt = change(
+    let receipt = send_change(
         client,
         Method::PUT,
         &path,
         &upload.terms,
-        (upload.content_type.as_deref().unwrap_or(by_name), body),
+        (
+            upload
+                .content_type
+                .as_deref()
+                .unwrap_or(default_content_type),
+            body,
+        ),
     )
     .await?;
+
     output::answer(
         &receipt,
         as_json,
@@ -265,48 +283,53 @@ async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Don
     )
 }
 
-async fn get(client: &Client, path: &str, which: &Which) -> Done {
-    let path = which.number.map_or_else(
-        || with_query(path, &[("at", which.at.as_deref())]),
+async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
+    let path = selector.number.map_or_else(
+        || with_query(path, &[("at", selector.at.as_deref())]),
         |number| format!("{path}/versions/{number}"),
     );
-    let answer = client.send(Method::GET, &path, &[], full_body("")).await?;
-    let version = answer.header("etag").zip(answer.header("ringfort-from"));
-    let about = [
+    let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+
+    let version = response
+        .header("etag")
+        .zip(response.header("ringfort-from"));
+    let notes = [
         version.map(|(etag, from)| format!("version {} from {from}", etag.trim_matches('"'))),
-        answer
+        response
             .header("ringfort-next")
             .map(|next| format!("next: version {next}")),
-        answer
+        response
             .header("ringfort-final")
             .filter(|it| *it == "false")
             .map(|_| "this answer may still change".to_owned()),
     ];
-    about.into_iter().flatten().for_each(output::note);
-    print_raw(&answer.bytes().await?)
+    notes.into_iter().flatten().for_each(output::note);
+
+    print_raw(&response.bytes().await?)
 }
 
-async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Done {
+async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json: bool) -> Done {
     let path = with_query(
         &format!("{path}/versions"),
         &[("before", page.before.as_deref())],
     );
+
     output::answer(
-        &client.ask(Method::GET, &path).await?,
+        &client.request(Method::GET, &path).await?,
         as_json,
         |VersionsView { versions, next }| {
-            let row = |it: VersionView| {
-                let size = if it.removes {
+            let row = |version: VersionView| {
+                let size = if version.removes {
                     "removes it".to_owned()
                 } else {
-                    units::size(it.bytes)
+                    units::size(version.bytes)
                 };
                 [
-                    it.version.to_string(),
-                    it.state,
-                    it.from,
-                    it.made,
-                    it.author,
+                    version.version.to_string(),
+                    version.state,
+                    version.from,
+                    version.made,
+                    version.author,
                     size,
                 ]
             };
@@ -316,12 +339,14 @@ async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Do
                 row,
                 "there are no such versions",
             );
-            next.inspect(|next| output::note(format_args!("older versions: add --before {next}")));
+            if let Some(next) = next {
+                output::note(format_args!("older versions: add --before {next}"));
+            }
         },
     )
 }
 
-async fn diff(client: &Client, path: &str, pair: &Pair) -> Done {
+async fn diff(client: &Client, path: &str, pair: &DiffArguments) -> Done {
     let path = with_query(
         &format!("{path}/diff"),
         &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())],
@@ -337,30 +362,30 @@ async fn diff(client: &Client, path: &str, pair: &Pair) -> Done {
 
 async fn cancel(client: &Client, path: &str, number: u64) -> Done {
     client
-        .ask(Method::DELETE, &format!("{path}/versions/{number}"))
+        .request(Method::DELETE, &format!("{path}/versions/{number}"))
         .await?;
     output::note(format_args!("version {number} is cancelled"));
     Ok(())
 }
 
 fn print_documents(Documents { documents }: Documents) {
-    let row = |it: DocumentView| {
-        let current = it.current.as_ref().map(|it| {
-            if it.removes {
+    let row = |document: DocumentView| {
+        let current = document.current.as_ref().map(|version| {
+            if version.removes {
                 "removed".to_owned()
             } else {
-                it.version.to_string()
+                version.version.to_string()
             }
         });
-        let staged: Vec<String> = it
+        let staged: Vec<String> = document
             .staged
             .iter()
             .map(|staged| format!("{} at {}", staged.version, staged.from))
             .collect();
         [
-            it.name,
+            document.name,
             text(current),
-            text(it.current.map(|current| current.from)),
+            text(document.current.map(|current| current.from)),
             staged.join(", "),
         ]
     };
@@ -372,7 +397,7 @@ fn print_documents(Documents { documents }: Documents) {
     )
 }
 
-fn print_trial(
+fn print_route_test(
     RouteTestResult {
         version,
         rule,
@@ -382,7 +407,7 @@ fn print_trial(
         ..
     }: RouteTestResult,
 ) {
-    let by = text(rule.map(|rule| {
+    let matched_rule = text(rule.map(|rule| {
         format!(
             "by rule {} (`{}`) of version {}",
             rule.number,
@@ -391,8 +416,8 @@ fn print_trial(
         )
     }));
     output::line(match (location, bucket, version) {
-        (Some(location), ..) => format!("307 to {location}, {by}"),
-        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {by}", text(key)),
+        (Some(location), ..) => format!("307 to {location}, {matched_rule}"),
+        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {matched_rule}", text(key)),
         (.., Some(version)) => format!("404: no rule of version {version} fits"),
         (.., None) => "404: no table is in force".to_owned(),
     });

@@ -4,36 +4,36 @@ use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::client::{Answer, Client};
+use crate::client::{Client, NodeResponse};
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// Bytes of one line: above a value of 64 KiB in which every byte is escaped.
+/// The limit of one line. It fits a value of 64 KiB in which every byte is escaped.
 const LINE_BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Debug)]
 pub struct Event {
-    /// Empty for an event without a name.
+    /// The event's name, which is empty if it has none.
     pub name: String,
     pub data: Value,
 }
 
 pub struct EventStream {
-    answer: Answer,
+    response: NodeResponse,
     unread: Bytes,
     line: Vec<u8>,
     name: String,
-    /// Of the event that is being read.
+    /// The id of the event that is being read.
     id: String,
-    /// Of the last whole event; a new stream goes on behind it.
+    /// The id of the last complete event. A reopened stream continues after it.
     pub last_id: String,
 }
 
 impl EventStream {
     pub async fn open(client: &Client, path: &str, last_id: &str) -> Result<Self, Failure> {
         let header = [("last-event-id", last_id)];
-        let answer = client
+        let response = client
             .send(
                 Method::GET,
                 path,
@@ -41,17 +41,19 @@ impl EventStream {
                 full_body(""),
             )
             .await?;
-        if answer.head.status != StatusCode::OK {
-            let message = format!("the node answered {}", answer.head.status);
-            return answer
+
+        if response.head.status != StatusCode::OK {
+            let message = format!("the node answered {}", response.head.status);
+            return response
                 .bytes()
                 .await
                 .and(Err(Failure::new(Exit::Internal, message)));
         }
+
         let id = last_id.to_owned();
         let last_id = last_id.to_owned();
         Ok(Self {
-            answer,
+            response,
             unread: Bytes::new(),
             line: Vec::new(),
             name: String::new(),
@@ -60,12 +62,12 @@ impl EventStream {
         })
     }
 
-    /// The next event with JSON data; none at the end.
+    /// Returns the next event with JSON data, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The connection broke, or this is no stream of events.
+    /// Fails if the connection breaks, or if the response is not an event stream.
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
-        while let Some(line) = self.line().await? {
+        while let Some(line) = self.read_line().await? {
             if let Some(id) = line.strip_prefix("id: ") {
                 id.clone_into(&mut self.id);
             } else if let Some(name) = line.strip_prefix("event: ") {
@@ -90,7 +92,7 @@ impl EventStream {
         Ok(None)
     }
 
-    async fn line(&mut self) -> Result<Option<String>, Failure> {
+    async fn read_line(&mut self) -> Result<Option<String>, Failure> {
         loop {
             let end = self.unread.iter().position(|byte| *byte == b'\n');
             self.line.extend_from_slice(
@@ -98,6 +100,7 @@ impl EventStream {
                     .unread
                     .split_to(end.map_or(self.unread.len(), |end| end + 1)),
             );
+
             if self.line.pop_if(|byte| *byte == b'\n').is_some() {
                 return Ok(Some(
                     String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned(),
@@ -109,17 +112,18 @@ impl EventStream {
                     "the node's answer is no stream of events",
                 ));
             }
-            let Some(piece) = self.answer.piece().await? else {
+
+            let Some(chunk) = self.response.read_chunk().await? else {
                 return Ok(None);
             };
-            self.unread = piece;
+            self.unread = chunk;
         }
     }
 
-    /// Asks again until the node, which may be away for a restart, answers.
+    /// Reconnects once a second until the node responds, because it may be restarting.
     ///
     /// # Errors
-    /// The node refuses for good.
+    /// Fails if the node refuses for a permanent reason.
     pub async fn reopen(&mut self, client: &Client, path: &str) -> Result<(), Failure> {
         loop {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;

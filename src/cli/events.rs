@@ -20,7 +20,7 @@ pub struct EventsArguments {
 /// Runs `ringfort events`.
 ///
 /// # Errors
-/// Of the node or the way to it; with `--follow` only where there is no way at the beginning.
+/// Fails if a request fails. With `--follow`, a broken connection is reopened instead.
 pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool) -> Done {
     let path = if arguments.follow {
         "/v1/events"
@@ -28,6 +28,7 @@ pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool)
         "/v1/events?follow=false"
     };
     let mut stream = EventStream::open(client, path, "").await?;
+
     loop {
         match stream.next().await {
             Ok(Some(event)) if as_json => output::line(event.data),

@@ -15,7 +15,7 @@ pub enum FieldCommand {
     /// Add to a counter of a record in a `map` bucket
     Add {
         #[command(flatten)]
-        field: Field,
+        field: FieldArguments,
         /// A whole number, which may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         amount: i64,
@@ -27,13 +27,13 @@ pub enum FieldCommand {
         most: Option<i64>,
     },
     /// Put texts into a set
-    Tag(Tags),
+    Tag(TagsArguments),
     /// Take texts out of a set
-    Untag(Tags),
+    Untag(TagsArguments),
     /// Set a field
     Set {
         #[command(flatten)]
-        field: Field,
+        field: FieldArguments,
         /// JSON such as 5 or true; anything else is a text
         #[arg(allow_negative_numbers = true)]
         value: String,
@@ -42,11 +42,11 @@ pub enum FieldCommand {
         text: bool,
     },
     /// Remove a field
-    Unset(Field),
+    Unset(FieldArguments),
     /// Change several fields at once
     Patch {
         #[command(flatten)]
-        record: Record,
+        record: RecordArguments,
         /// Such as {"visits":{"add":1}}; read from standard input where it is missing or `-`
         patch: Option<String>,
         /// It is a JSON merge patch, such as {"name":"Ann","nickname":null}
@@ -56,7 +56,7 @@ pub enum FieldCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct Record {
+pub struct RecordArguments {
     /// The bucket
     bucket: String,
     /// The key
@@ -67,24 +67,25 @@ pub struct Record {
 }
 
 #[derive(Args, Debug)]
-pub struct Field {
+pub struct FieldArguments {
     #[command(flatten)]
-    record: Record,
+    record: RecordArguments,
     /// Its name, or a JSON pointer such as /address/city
     field: String,
 }
 
 #[derive(Args, Debug)]
-pub struct Tags {
+pub struct TagsArguments {
     #[command(flatten)]
-    field: Field,
+    field: FieldArguments,
     /// One or more
     #[arg(required = true)]
     texts: Vec<String>,
 }
 
-impl Field {
-    fn patch(&self, operation: impl std::fmt::Display) -> (&Record, Vec<u8>) {
+impl FieldArguments {
+    /// Returns the record, and a JSON patch that applies `operation` to this field.
+    fn patch(&self, operation: impl std::fmt::Display) -> (&RecordArguments, Vec<u8>) {
         (
             &self.record,
             format!("{{{}:{operation}}}", json!(self.field)).into_bytes(),
@@ -100,14 +101,16 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
             least,
             most,
         } => {
-            let words = [("add", Some(*amount)), ("least", *least), ("most", *most)];
-            let given = words
+            let operands = [("add", Some(*amount)), ("least", *least), ("most", *most)];
+            let present = operands
                 .into_iter()
-                .filter_map(|(word, number)| Some((word.to_owned(), number?.into())));
-            field.patch(Value::Object(given.collect::<Map<_, _>>()))
+                .filter_map(|(name, number)| Some((name.to_owned(), number?.into())));
+            field.patch(Value::Object(present.collect::<Map<_, _>>()))
         }
-        FieldCommand::Tag(Tags { field, texts }) => field.patch(json!({ "put": texts })),
-        FieldCommand::Untag(Tags { field, texts }) => field.patch(json!({ "remove": texts })),
+        FieldCommand::Tag(TagsArguments { field, texts }) => field.patch(json!({ "put": texts })),
+        FieldCommand::Untag(TagsArguments { field, texts }) => {
+            field.patch(json!({ "remove": texts }))
+        }
         FieldCommand::Set {
             field,
             value,
@@ -119,6 +122,7 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
         FieldCommand::Unset(field) => field.patch(json!({ "remove": true })),
         FieldCommand::Patch { record, patch, .. } => (record, kv::given(patch.as_deref())?),
     };
+
     let is_merge = matches!(command, FieldCommand::Patch { merge: true, .. });
     let mut headers = vec![(
         "content-type",
@@ -134,7 +138,8 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
             .as_deref()
             .map(|id| ("idempotency-key", id)),
     );
-    let answer = client
+
+    let response = client
         .send(
             Method::PATCH,
             &kv::path(&record.bucket, &record.key),
@@ -142,5 +147,5 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
             full_body(patch),
         )
         .await?;
-    kv::told(&answer.json().await?, "changed", as_json)
+    kv::told(&response.json().await?, "changed", as_json)
 }

@@ -97,6 +97,7 @@ fn file_api_path(bucket: &str, key: &str) -> Result<String, Failure> {
             "the key is empty; nothing was changed",
         ));
     }
+
     Ok(format!(
         "/v1/files/{}/{}",
         escape(bucket.as_bytes()),
@@ -140,6 +141,7 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
                     format!("bucket `{bucket}` has no file `{key}`; nothing was deleted"),
                 ));
             }
+
             response.bytes().await?;
             output::note("deleted");
             Ok(())
@@ -159,13 +161,13 @@ fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
         return Ok(to.to_owned());
     }
 
-    let unnamed = || {
+    let no_file_name = || {
         Failure::new(
             Exit::Usage,
             "this key does not end in a file name; name the file to write to",
         )
     };
-    Ok(to.join(Path::new(key).file_name().ok_or_else(unnamed)?))
+    Ok(to.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
 }
 
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
@@ -210,6 +212,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
         );
         return Err(Failure::new(Exit::BadData, message));
     }
+
     output::answer(
         &response?.json().await?,
         as_json,
@@ -226,7 +229,7 @@ fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
     let file = user_file::open(path)?;
     let len = file.metadata()?.len();
 
-    // The files of `/proc` claim to be empty.
+    // The files of `/proc` report a length of 0, so they are read like streams.
     if len == 0 || user_file::is_stream(path) {
         return Ok(Source {
             reader: Box::new(file),

@@ -23,7 +23,7 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::check_id;
 
-/// The longest ids, each byte escaped, fit into one request.
+/// This many ids fit into one request, even at their longest and with every byte escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]
@@ -61,7 +61,7 @@ pub enum FleetCommand {
     /// Print the token of a device; for several, a line with the id, a tab and the token
     Token {
         #[command(flatten)]
-        devices: Devices,
+        devices: DeviceArguments,
         /// The fleet's private key
         #[arg(long, value_name = "FILE", default_value = "private.pem")]
         key: PathBuf,
@@ -93,9 +93,9 @@ pub enum FleetCommand {
         id: String,
     },
     /// Shut devices out on all machines
-    Block(Devices),
+    Block(DeviceArguments),
     /// Let devices in again
-    Unblock(Devices),
+    Unblock(DeviceArguments),
     /// Print the ids that are blocked
     Blocked {
         /// The fleet
@@ -137,7 +137,7 @@ pub struct SetArguments {
 }
 
 #[derive(Args, Debug)]
-pub struct Devices {
+pub struct DeviceArguments {
     /// The fleet
     name: String,
     /// The devices
@@ -148,12 +148,15 @@ pub struct Devices {
     ids: Option<PathBuf>,
 }
 
-fn bad(what: impl std::fmt::Display, why: &str) -> Failure {
-    Failure::new(Exit::BadData, format!("{what}: {why}; nothing was changed"))
+fn bad_data(what: impl std::fmt::Display, reason: &str) -> Failure {
+    Failure::new(
+        Exit::BadData,
+        format!("{what}: {reason}; nothing was changed"),
+    )
 }
 
-impl Devices {
-    /// All ids, checked before the first is used.
+impl DeviceArguments {
+    /// Returns all ids. They are all validated before the first one is used.
     fn read(&self) -> Result<Vec<String>, Failure> {
         let Some(file) = &self.ids else {
             return self
@@ -162,13 +165,14 @@ impl Devices {
                 .map(|id| {
                     check_id(id)
                         .map(|()| id.clone())
-                        .map_err(|why| bad(id.escape_debug(), &why))
+                        .map_err(|reason| bad_data(id.escape_debug(), &reason))
                 })
                 .collect();
         };
+
         let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
         let text = secret::text_of(&bytes)
-            .ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
+            .ok_or_else(|| bad_data(file.display(), "it is not text in UTF-8 or UTF-16"))?;
         let text = text.replace("\r\n", "\n");
         let lines = (1..)
             .zip(
@@ -177,19 +181,20 @@ impl Devices {
                     .map(str::trim),
             )
             .filter(|(_, id)| !id.is_empty());
-        let checked = |(number, id): (u64, &str)| {
-            // A table would give ids that match no device, and a stolen one would stay in.
+
+        let check_line = |(number, id): (u64, &str)| {
+            // The rows of a table would match no device, so a stolen device would stay unblocked.
             let is_table = id.contains([',', ';', '"', '\t']);
             let checked = if is_table {
                 Err("this looks like a table; save only the ids, one on each line".to_owned())
             } else {
                 check_id(id)
             };
-            checked
-                .map(|()| id.to_owned())
-                .map_err(|why| bad(format_args!("{}, line {number}", file.display()), &why))
+            checked.map(|()| id.to_owned()).map_err(|reason| {
+                bad_data(format_args!("{}, line {number}", file.display()), &reason)
+            })
         };
-        lines.map(checked).collect()
+        lines.map(check_line).collect()
     }
 }
 
@@ -211,7 +216,7 @@ pub async fn run(
             claims,
             site,
         } => {
-            return tokens(devices, key, *ttl, claims, site.clone(), as_json);
+            return print_tokens(devices, key, *ttl, claims, site.clone(), as_json);
         }
         FleetCommand::Create {
             name,
@@ -228,22 +233,22 @@ pub async fn run(
                 rate: *rate,
                 volume: *volume,
             };
-            let made = client()?
+            let response = client()?
                 .create(&path(name), &document, replaced_warning("fleet", name))
                 .await?;
-            output::warnings(&output::read::<FleetView>(&made)?.warnings);
-            made
+            output::warnings(&output::read::<FleetView>(&response)?.warnings);
+            response
         }
         FleetCommand::Ls => {
             return output::answer(
-                &client()?.ask(Method::GET, "/v1/fleets").await?,
+                &client()?.request(Method::GET, "/v1/fleets").await?,
                 as_json,
                 print_fleets,
             );
         }
         FleetCommand::Show { name } => {
             return output::answer(
-                &client()?.ask(Method::GET, &path(name)).await?,
+                &client()?.request(Method::GET, &path(name)).await?,
                 as_json,
                 print_fleet,
             );
@@ -254,13 +259,13 @@ pub async fn run(
         FleetCommand::Device { name, id } => {
             let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
             return output::answer(
-                &client()?.ask(Method::GET, &path).await?,
+                &client()?.request(Method::GET, &path).await?,
                 as_json,
                 print_device,
             );
         }
-        FleetCommand::Block(devices) => block(&client()?, devices, "block").await?,
-        FleetCommand::Unblock(devices) => block(&client()?, devices, "unblock").await?,
+        FleetCommand::Block(devices) => block_or_unblock(&client()?, devices, "block").await?,
+        FleetCommand::Unblock(devices) => block_or_unblock(&client()?, devices, "unblock").await?,
         FleetCommand::Blocked { name } => return print_blocked(&client()?, name, as_json).await,
         FleetCommand::Rm { name } => {
             prompt::confirm(
@@ -269,11 +274,12 @@ pub async fn run(
                 ),
                 name,
             )?;
-            client()?.ask(Method::DELETE, &path(name)).await?;
+            client()?.request(Method::DELETE, &path(name)).await?;
             output::note(format_args!("fleet {name} is removed"));
             return Ok(());
         }
     };
+
     output::answer(&fleet, as_json, |fleet| {
         print_fleets(Fleets {
             fleets: vec![fleet],
@@ -311,25 +317,30 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         // The node keeps the volume if the request has none.
         volume: *volume,
     };
-    client.tell(Method::PUT, &path(name), &document).await
+    client
+        .request_with_body(Method::PUT, &path(name), &document)
+        .await
 }
 
-/// They are read here, so that a private key is not sent by mistake.
+/// Reads and parses public keys locally, so that a private key is not sent by mistake.
 fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
-    let of_file = |file: &PathBuf| {
+    let read_keys = |file: &PathBuf| {
         keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?)
-            .map_err(|why| bad(file.display(), &why))
+            .map_err(|reason| bad_data(file.display(), &reason))
     };
-    let keys = files.iter().map(of_file).collect::<Result<Vec<_>, _>>()?;
+    let keys = files.iter().map(read_keys).collect::<Result<Vec<_>, _>>()?;
     Ok(keys.iter().flatten().map(keys::write_public).collect())
 }
 
 fn keygen(private: &Path, public: &Path) -> Done {
-    if let Some(taken) = [private, public].into_iter().find(|file| file.is_file()) {
-        return Err(bad(taken.display(), "this file exists"));
+    if let Some(existing) = [private, public].into_iter().find(|file| file.is_file()) {
+        return Err(bad_data(existing.display(), "this file exists"));
     }
+
     let key = keys::generate().map_err(|error| Failure::io("randomness", &error))?;
-    let factory = Factory::new(key.reveal().as_bytes()).map_err(|why| bad("the new key", &why))?;
+    let factory =
+        Factory::new(key.reveal().as_bytes()).map_err(|reason| bad_data("the new key", &reason))?;
+
     user_file::write_new_secret(private, key.reveal().as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
     user_file::write(
@@ -338,6 +349,7 @@ fn keygen(private: &Path, public: &Path) -> Done {
         Privacy::Public,
     )
     .map_err(|error| Failure::io(public.display(), &error))?;
+
     output::note(format_args!(
         "{} makes tokens, so keep it in the factory; {} is for `fleet create --key`",
         private.display(),
@@ -358,8 +370,8 @@ fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn tokens(
-    devices: &Devices,
+fn print_tokens(
+    devices: &DeviceArguments,
     key: &Path,
     ttl_ms: Option<u64>,
     claims: &[(String, String)],
@@ -371,15 +383,16 @@ fn tokens(
         .map(|(name, value)| (name.clone(), json!(value)))
         .collect();
     let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
-        .map_err(|why| bad(key.display(), &why))?;
+        .map_err(|reason| bad_data(key.display(), &reason))?;
     factory.site = site;
+
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
-    let is_one = devices.id.len() == 1;
+    let is_single_device = devices.id.len() == 1;
     for id in devices.read()? {
         let token = factory
             .token_with_claims(&devices.name, &id, expires_ms, &claims)
-            .map_err(|why| bad(&id, &why))?;
-        let line = match (as_json, is_one) {
+            .map_err(|reason| bad_data(&id, &reason))?;
+        let line = match (as_json, is_single_device) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
             (false, true) => format!("{token}\n"),
             (false, false) => format!("{id}\t{token}\n"),
@@ -389,29 +402,36 @@ fn tokens(
     Ok(())
 }
 
-async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, Failure> {
+async fn block_or_unblock(
+    client: &Client,
+    devices: &DeviceArguments,
+    verb: &str,
+) -> Result<Value, Failure> {
     let ids = devices.read()?;
     let path = path(&devices.name);
-    for (done, some) in (0..)
+
+    for (done, batch) in (0..)
         .step_by(IDS_PER_REQUEST)
         .zip(ids.chunks(IDS_PER_REQUEST))
     {
-        let told = client
-            .tell(
+        let result = client
+            .request_with_body(
                 Method::POST,
                 &format!("{path}/{verb}"),
-                &DeviceIds { ids: some.to_vec() },
+                &DeviceIds {
+                    ids: batch.to_vec(),
+                },
             )
             .await;
-        told.inspect_err(|_| {
-            if done > 0 {
-                output::note(format_args!(
-                    "the first {done} ids are done; the same command continues"
-                ));
-            }
-        })?;
+        if result.is_err() && done > 0 {
+            output::note(format_args!(
+                "the first {done} ids are done; the same command continues"
+            ));
+        }
+        result?;
     }
-    client.ask(Method::GET, &path).await
+
+    client.request(Method::GET, &path).await
 }
 
 async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
@@ -437,15 +457,15 @@ async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
 }
 
 fn print_fleets(Fleets { fleets }: Fleets) {
-    let row = |it: FleetView| {
+    let row = |fleet: FleetView| {
         [
-            it.name,
-            it.read.join(" "),
-            it.write.join(" "),
-            format!("{}/s", it.rate),
-            it.fingerprints.join(" "),
-            it.blocked.to_string(),
-            size::limit_in_words(it.volume),
+            fleet.name,
+            fleet.read.join(" "),
+            fleet.write.join(" "),
+            format!("{}/s", fleet.rate),
+            fleet.fingerprints.join(" "),
+            fleet.blocked.to_string(),
+            size::limit_in_words(fleet.volume),
         ]
     };
     print_table(
@@ -486,6 +506,7 @@ fn print_device(
             "not blocked"
         }
     ));
+
     if let Some(DeviceRow {
         state,
         last_contact,
@@ -504,6 +525,7 @@ fn print_device(
             None => output::line(cell(&format!("alarms: {}", alarms.join(", ")))),
         }
     }
+
     output::warnings(&Vec::from_iter(
         unanswered
             .iter()
@@ -517,23 +539,24 @@ fn print_device(
             part.prefix,
             part.rights()
         )));
-        let present = part.present.iter().map(|it| {
+        let present = part.present.iter().map(|presence| {
             format!(
                 "{} is {} since {}, at {}",
-                it.id,
-                it.state,
-                it.since,
-                it.machines.join(", ")
+                presence.id,
+                presence.state,
+                presence.since,
+                presence.machines.join(", ")
             )
         });
-        let keys = part.keys.iter().map(|it| {
+        let keys = part.keys.iter().map(|key| {
             format!(
                 "{}, {}, written {}",
-                it.key,
-                units::size(it.size),
-                it.written
+                key.key,
+                units::size(key.size),
+                key.written
             )
         });
+
         present
             .chain(keys)
             .chain(part.more.then(|| "and more".to_owned()))

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgAction, Command};
 
 const EXAMPLES: &str = include_str!("examples.txt");
-/// Keeps the page of a noun short. The page of each verb has the rest.
+/// Limits the examples on the page of a command group. Its subcommands' pages have the rest.
 const EXAMPLES_PER_PAGE: usize = 4;
 
 pub(crate) fn complete(root: Command) -> Command {
@@ -34,12 +34,12 @@ pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
 }
 
 /// Gives `command` those examples of its parent that begin with `prefix` and its name.
-fn add_examples(command: Command, prefix: &str, of_parent: &[&str]) -> Command {
+fn add_examples(command: Command, prefix: &str, parent_examples: &[&str]) -> Command {
     let path = format!("{prefix}{}", command.get_name());
     let prefix = format!("{path} ");
 
     let is_own = |line: &&str| *line == path || line.starts_with(&prefix);
-    let own: Vec<&str> = of_parent.iter().copied().filter(is_own).collect();
+    let own: Vec<&str> = parent_examples.iter().copied().filter(is_own).collect();
     let shown: String = own
         .iter()
         .take(EXAMPLES_PER_PAGE)

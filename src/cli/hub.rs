@@ -23,7 +23,7 @@ pub enum HubCommand {
     /// Check in now
     CheckIn,
     /// Send a bundle for the open request
-    Send(bundle::Choice),
+    Send(bundle::BundleSelection),
     /// Decline the open request
     Decline,
     /// Download, verify and install an offer
@@ -45,15 +45,17 @@ pub enum Offered {
 
 pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(HubCommand::Show) => {
-            output::answer(&client.ask(Method::GET, "/v1/hub").await?, as_json, print)
-        }
+        None | Some(HubCommand::Show) => output::answer(
+            &client.request(Method::GET, "/v1/hub").await?,
+            as_json,
+            print,
+        ),
         Some(HubCommand::CheckIn) => output::answer(&check_in(client).await?, as_json, print),
         Some(HubCommand::Send(choice)) => send(client, choice).await,
         Some(HubCommand::Decline) => {
             let request = open_request(client).await?;
             client
-                .ask(Method::POST, &request_path(&request, "decline"))
+                .request(Method::POST, &request_path(&request, "decline"))
                 .await?;
             output::line(format_args!("request {} is declined", request.id));
             Ok(())
@@ -70,7 +72,7 @@ pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -
 }
 
 async fn check_in(client: &Client) -> Result<Value, Failure> {
-    client.ask(Method::POST, "/v1/hub/check-in").await
+    client.request(Method::POST, "/v1/hub/check-in").await
 }
 
 async fn open_request(client: &Client) -> Result<RequestView, Failure> {
@@ -91,31 +93,31 @@ fn request_path(request: &RequestView, action: &str) -> String {
     )
 }
 
-async fn send(client: &Client, choice: &bundle::Choice) -> Done {
+async fn send(client: &Client, choice: &bundle::BundleSelection) -> Done {
     let request = open_request(client).await?;
-    let made = bundle::chosen(client, choice).await?;
-    bundle::keep_names(&made, None)?;
+    let created = bundle::find_or_create(client, choice).await?;
+    bundle::save_pseudonyms(&created, None)?;
 
     client
-        .tell(
+        .request_with_body(
             Method::POST,
             &request_path(&request, "send"),
             &SendBundleRequest {
-                bundle: made.id.clone(),
+                bundle: created.id.clone(),
             },
         )
         .await?;
     output::line(format_args!(
         "bundle {} is sent for request {}",
-        made.id, request.id
+        created.id, request.id
     ));
     Ok(())
 }
 
 /// Prints the current offer, and returns the condition that pins it.
 async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferCondition, Failure> {
-    // A check-in also fails if only its mail does. The node asks the vendor again before it
-    // installs.
+    // A failed check-in matters only if there is no offer, because it also fails if only its mail
+    // does. The node contacts the vendor again before it installs.
     let checked_in = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {
@@ -139,12 +141,12 @@ async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
         prompt::confirm("Update all machines, one after the other?", "yes")?;
     }
 
-    let taken = client
-        .tell(Method::POST, "/v1/hub/offers/release/install", &offer)
+    let response = client
+        .request_with_body(Method::POST, "/v1/hub/offers/release/install", &offer)
         .await?;
     update::follow_to_end(
         client,
-        taken.get("update").cloned().unwrap_or_default(),
+        response.get("update").cloned().unwrap_or_default(),
         as_json,
     )
     .await
@@ -155,21 +157,19 @@ async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
     if !yes {
         let checked: TakenOffer = read(
             &client
-                .tell(Method::POST, "/v1/hub/offers/app/check", &offer)
+                .request_with_body(Method::POST, "/v1/hub/offers/app/check", &offer)
                 .await?,
         )?;
-        checked
-            .plan
-            .into_iter()
-            .filter(|_| !as_json)
-            .for_each(app::print_plan);
+        if !as_json && let Some(plan) = checked.plan {
+            app::print_plan(plan);
+        }
         prompt::confirm("Apply this package?", "yes")?;
     }
 
-    let taken = client
-        .tell(Method::POST, "/v1/hub/offers/app/install", &offer)
+    let response = client
+        .request_with_body(Method::POST, "/v1/hub/offers/app/install", &offer)
         .await?;
-    output::answer(&taken, as_json, |TakenOffer { plan, .. }| {
+    output::answer(&response, as_json, |TakenOffer { plan, .. }| {
         if let Some(plan) = plan {
             plan.notes.iter().for_each(output::line);
             output::line(format_args!("{} {} is in force", plan.name, plan.version));
@@ -183,32 +183,28 @@ fn describe_offer(offer: &OfferView) -> Vec<String> {
         .as_ref()
         .map(|it| format!("; this site runs {it}"))
         .unwrap_or_default();
-    let notes = (!offer.notes.is_empty()).then(|| format!("  Notes: {}", offer.notes));
-    let problem = offer
-        .problem
-        .as_ref()
-        .map(|problem| format!("  But {problem}"));
-    [
-        Some(format!("The vendor offers {}{running}", offer.id)),
-        notes,
-        problem,
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+
+    let mut lines = vec![format!("The vendor offers {}{running}", offer.id)];
+    if !offer.notes.is_empty() {
+        lines.push(format!("  Notes: {}", offer.notes));
+    }
+    if let Some(problem) = &offer.problem {
+        lines.push(format!("  But {problem}"));
+    }
+    lines
 }
 
 fn print(view: HubView) {
-    let every = units::duration(view.every_s);
+    let interval = units::duration(view.every_s);
     match (&view.address, &view.site) {
         (Some(address), Some(site)) => output::line(format_args!(
-            "This site checks in as {site} at {address}, every {every}"
+            "This site checks in as {site} at {address}, every {interval}"
         )),
         (Some(address), None) => output::line(format_args!(
-            "This site mails its summary to {address}, every {every}"
+            "This site mails its summary to {address}, every {interval}"
         )),
         (None, _) if view.reads_list => output::line(format_args!(
-            "This site reads the list of releases every {every}"
+            "This site reads the list of releases every {interval}"
         )),
         (None, _) => {
             return output::line(
@@ -220,16 +216,17 @@ fn print(view: HubView) {
     match &view.last_check_in {
         None => output::line("No check-in since the start"),
         Some(last) => {
-            let result = last
-                .failure
-                .as_ref()
-                .map_or_else(|| "succeeded".to_owned(), |why| format!("failed: {why}"));
+            let result = last.failure.as_ref().map_or_else(
+                || "succeeded".to_owned(),
+                |reason| format!("failed: {reason}"),
+            );
             output::line(format_args!(
                 "The last check-in, by {} at {}, {result}",
                 last.machine, last.at
             ));
         }
     }
+
     if let Some(window) = &view.update_window {
         let state = view
             .window_waits_for
@@ -243,13 +240,14 @@ fn print(view: HubView) {
             "Support requests a bundle since {}: {}",
             request.received, request.reason
         ));
-        request.problem.iter().for_each(|problem| {
-            output::line(format_args!("  It has not left by itself: {problem}"))
-        });
+        if let Some(problem) = &request.problem {
+            output::line(format_args!("  It has not left by itself: {problem}"));
+        }
         output::line(
             "  `ringfort bundle preview` shows one; then run `ringfort hub send --id ID` or `ringfort hub decline`",
         );
     }
+
     view.offers
         .iter()
         .flat_map(describe_offer)

@@ -16,7 +16,7 @@ use crate::table::print_fields;
 use ringfort_api::indexes::Indexes;
 use ringfort_features::indexes::{IndexView, MachineView};
 
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand, Debug)]
 pub enum IndexCommand {
@@ -69,7 +69,7 @@ fn path(bucket: &str, name: Option<&str>) -> String {
     format!("/v1/buckets/{}/indexes{name}", escape(bucket.as_bytes()))
 }
 
-fn error_of(index: &IndexView) -> Option<String> {
+fn first_build_error(index: &IndexView) -> Option<String> {
     let mut building = index.machines.iter().filter(|it| it.percent != Some(100));
     building.find_map(|it| Some(format!("{}: {}", it.name, one_line(it.error.as_ref()?))))
 }
@@ -106,25 +106,30 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
 
             let mut index: IndexView = read(&response.json().await?)?;
             output::warnings(&index.warnings);
-            let mut told = 0;
+
+            let mut reported_tenths = 0;
             while !no_wait && index.state != "ready" {
-                if let Some(error) = error_of(&index) {
+                if let Some(error) = first_build_error(&index) {
                     return Err(Failure::new(
                         Exit::CheckWarned,
                         format!("{error}; that machine keeps trying to build the index"),
                     ));
                 }
+
                 let tenths = index.percent / 10;
-                if tenths > std::mem::replace(&mut told, tenths) {
+                if tenths > reported_tenths {
                     output::note(format_args!("building: {tenths}0 %"));
                 }
-                tokio::time::sleep(ASK_EVERY).await;
+                reported_tenths = tenths;
+
+                tokio::time::sleep(POLL_INTERVAL).await;
                 index = client.get(&path).await?;
             }
+
             if as_json {
                 output::json(&json!(index))
             } else {
-                table(&[index])
+                print_indexes(&[index])
             }
         }
         IndexCommand::Ls { bucket } => match client
@@ -133,19 +138,21 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             .indexes
             .as_slice()
         {
-            all if as_json => output::json(&json!(all)),
+            indexes if as_json => output::json(&json!(indexes)),
             [] => output::note(format_args!(
                 "bucket {bucket} has no index; `ringfort index create {bucket} FIELD` makes one"
             )),
-            all => table(all),
+            indexes => print_indexes(indexes),
         },
         IndexCommand::Show { bucket, name } => {
-            let index = client.ask(Method::GET, &path(bucket, Some(name))).await?;
-            output::answer(&index, as_json, |index| table(&[index]))?;
+            let index = client
+                .request(Method::GET, &path(bucket, Some(name)))
+                .await?;
+            output::answer(&index, as_json, |index| print_indexes(&[index]))?;
         }
         IndexCommand::Rm { bucket, name } => {
             client
-                .ask(Method::DELETE, &path(bucket, Some(name)))
+                .request(Method::DELETE, &path(bucket, Some(name)))
                 .await?;
             output::note(format_args!("index {name} is removed"));
         }
@@ -153,7 +160,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
     Ok(())
 }
 
-fn table(indexes: &[IndexView]) {
+fn print_indexes(indexes: &[IndexView]) {
     let machine = |MachineView { name, percent, .. }: &MachineView| match percent {
         Some(percent) => format!("{name} {percent} %"),
         None => format!("{name} does not answer"),
@@ -161,25 +168,24 @@ fn table(indexes: &[IndexView]) {
     print_fields(
         indexes.iter().collect(),
         &["NAME", "FIELD", "TYPE", "STATE", "MACHINES"],
-        |it| {
-            let progress = it
+        |index| {
+            let progress = index
                 .machines
                 .iter()
                 .map(machine)
                 .collect::<Vec<_>>()
                 .join(", ");
             (
-                &it.name,
-                one_line(&it.definition.field).to_string(),
-                it.definition.of_type,
-                &it.state,
+                &index.name,
+                one_line(&index.definition.field).to_string(),
+                index.definition.of_type,
+                &index.state,
                 progress,
             )
         },
     );
-    indexes
-        .iter()
-        .filter_map(error_of)
-        .take(1)
-        .for_each(output::note);
+
+    if let Some(error) = indexes.iter().find_map(first_build_error) {
+        output::note(error);
+    }
 }

@@ -13,7 +13,7 @@ use ringfort_base::time;
 /// How long killed processes get to end. One that belongs to another user or hangs in the kernel
 /// may never do so.
 const KILL_WAIT: Duration = Duration::from_secs(5);
-const KILL_EVERY: Duration = Duration::from_millis(10);
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 struct Process {
     pid: Pid,
@@ -42,10 +42,11 @@ pub(super) fn reap(mut on_end: impl FnMut(Pid, WaitStatus)) -> bool {
 /// Sends a signal once to the caller's process group and to each descendant outside it.
 pub(super) fn signal_all(signal: Signal) {
     // Listed first, so that a process that a signal handler starts for its cleanup is left alone.
-    let all = list().unwrap_or_default();
+    let processes = list_descendants().unwrap_or_default();
     let group = rustix::process::getpgrp();
+
     let _gone = rustix::process::kill_process_group(group, signal);
-    for process in all
+    for process in processes
         .iter()
         .filter(|process| process.group != group.as_raw_nonzero().get())
     {
@@ -56,55 +57,65 @@ pub(super) fn signal_all(signal: Signal) {
 /// Kills descendants until the kernel reports that no child is left: one pass would miss a process
 /// that forks meanwhile.
 pub(super) async fn kill_all() -> io::Result<()> {
-    let began = time::mono();
+    let started = time::mono();
     while reap(|_, _| ()) {
-        let all = list()?;
-        for process in &all {
+        let processes = list_descendants()?;
+        for process in &processes {
             let _gone = rustix::process::kill_process(process.pid, Signal::KILL);
         }
-        if began.elapsed() > KILL_WAIT {
-            let pids: Vec<_> = all.iter().map(|process| process.pid.to_string()).collect();
+
+        if started.elapsed() > KILL_WAIT {
+            let pids: Vec<_> = processes
+                .iter()
+                .map(|process| process.pid.to_string())
+                .collect();
             return Err(io::Error::other(format!(
                 "SIGKILL did not end process {}",
                 pids.join(", ")
             )));
         }
-        sleep(KILL_EVERY).await;
+
+        sleep(KILL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Parents come before their children, so that a shell is dead before it can react to the death of
-/// its child.
-fn list() -> io::Result<Vec<Process>> {
-    let own = rustix::process::getpid();
-    if !fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == own.to_string().as_str()) {
+/// Lists the descendants of this process. Parents come before their children, so that a shell is
+/// dead before it can react to the death of its child.
+fn list_descendants() -> io::Result<Vec<Process>> {
+    let own_pid = rustix::process::getpid();
+    if !fs::read_link("/proc/self")
+        .is_ok_and(|link| link.as_os_str() == own_pid.to_string().as_str())
+    {
         return Err(io::Error::other(
             "/proc is not mounted for this PID namespace",
         ));
     }
+
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
     for process in fs::read_dir("/proc")?
         .flatten()
-        .filter_map(|entry| read(&entry))
+        .filter_map(|entry| read_process(&entry))
     {
         children.entry(process.parent).or_default().push(process);
     }
+
     let mut found = Vec::new();
-    let mut parents = vec![own];
+    let mut parents = vec![own_pid];
     while let Some(parent) = parents.pop() {
-        let below = children
+        let direct_children = children
             .remove(&parent.as_raw_nonzero().get())
             .unwrap_or_default();
-        parents.extend(below.iter().map(|process| process.pid));
-        found.extend(below);
+        parents.extend(direct_children.iter().map(|process| process.pid));
+        found.extend(direct_children);
     }
     Ok(found)
 }
 
-fn read(entry: &fs::DirEntry) -> Option<Process> {
+fn read_process(entry: &fs::DirEntry) -> Option<Process> {
     let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
     let stat = fs::read(entry.path().join("stat")).ok()?;
+
     // The name may contain any bytes. The state, the parent and the group follow it (proc(5)).
     let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);

@@ -30,14 +30,14 @@ use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
-/// Says what a copy of this program is: [`GUARD`], or the id of the process that it becomes the
-/// command for.
-const ROLE: &str = "RINGFORT_ALONE_ROLE";
-const GUARD: &str = "guard";
+/// The environment variable that gives a copy of this program its role. Its value is
+/// [`GUARD_ROLE`], or the guard's process id for the copy that becomes the command.
+const ROLE_VARIABLE: &str = "RINGFORT_ALONE_ROLE";
+const GUARD_ROLE: &str = "guard";
 
-/// From `alone` to the guard.
+/// A message from `alone` to the guard.
 #[derive(Serialize, Deserialize)]
-enum Order {
+enum GuardRequest {
     /// The command is not among the guard's arguments, so that `pkill -f COMMAND` spares the guard.
     Start {
         command: Vec<OsString>,
@@ -51,9 +51,9 @@ enum Order {
     SignalCommand(i32),
 }
 
-/// From the guard to `alone`, in this order.
+/// A message from the guard to `alone`. The events occur in this order.
 #[derive(Serialize, Deserialize)]
-enum Event {
+enum GuardEvent {
     /// From now on the guard survives the signals that are meant for the command.
     Ready,
     CommandEnded {
@@ -62,7 +62,7 @@ enum Event {
     AllEnded,
 }
 
-/// A socket that carries one JSON message a line.
+/// A socket that carries one JSON message per line.
 struct Channel(Lines<BufReader<UnixStream>>);
 
 impl Channel {
@@ -78,15 +78,15 @@ impl Channel {
             .await
     }
 
-    /// None when the other side is gone. Cancelling it loses no message.
+    /// Returns `None` when the other side is gone. Cancelling the future loses no message.
     async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
         serde_json::from_str(&self.0.next_line().await.ok()??).ok()
     }
 }
 
 pub(super) struct Guard {
-    /// Leads the command's process group. Not waited for before that is killed, so its id cannot go
-    /// to another process.
+    /// The guard leads the command's process group. It is not reaped before that group is killed,
+    /// so its id cannot go to another process.
     process: Child,
     channel: Channel,
     until: BootTime,
@@ -101,20 +101,23 @@ impl Guard {
         if is_only_child {
             descendants::adopt_orphans()?;
         }
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        send_input(&ours)?;
-        let mut guard = copy(name, GUARD)?;
+
+        let (own_socket, guard_socket) = std::os::unix::net::UnixStream::pair()?;
+        send_stdin(&own_socket)?;
+        let mut guard = command_for_role(name, GUARD_ROLE)?;
         let tail = Tail::attach(&mut guard)?;
         let process = Command::from(guard)
             .arg("(guard)")
             .process_group(0)
-            .stdin(OwnedFd::from(theirs))
+            .stdin(OwnedFd::from(guard_socket))
             .spawn()?;
-        let mut channel = Channel::new(ours)?;
+
+        let mut channel = Channel::new(own_socket)?;
         channel
-            .receive::<Event>()
+            .receive::<GuardEvent>()
             .await
             .ok_or(io::ErrorKind::BrokenPipe)?;
+
         Ok((
             Self {
                 process,
@@ -126,7 +129,7 @@ impl Guard {
         ))
     }
 
-    /// When the guard kills its descendants.
+    /// Returns the deadline at which the guard kills its descendants.
     pub(super) fn until(&self) -> BootTime {
         self.until
     }
@@ -139,7 +142,7 @@ impl Guard {
     ) -> io::Result<()> {
         self.until = until;
         self.channel
-            .send(&Order::Start {
+            .send(&GuardRequest::Start {
                 command,
                 fence,
                 until_ms: until.as_millis(),
@@ -149,7 +152,7 @@ impl Guard {
 
     pub(super) async fn extend(&mut self, until: BootTime) -> io::Result<()> {
         if until > self.until {
-            self.order(Order::Extend {
+            self.send_request(GuardRequest::Extend {
                 until_ms: until.as_millis(),
             })
             .await?;
@@ -159,24 +162,28 @@ impl Guard {
     }
 
     pub(super) async fn signal_all(&mut self, signal: Signal) {
-        let _gone = self.order(Order::SignalAll(signal.as_raw())).await;
+        let _gone = self
+            .send_request(GuardRequest::SignalAll(signal.as_raw()))
+            .await;
     }
 
     pub(super) async fn signal_command(&mut self, signal: Signal) {
-        let _gone = self.order(Order::SignalCommand(signal.as_raw())).await;
+        let _gone = self
+            .send_request(GuardRequest::SignalCommand(signal.as_raw()))
+            .await;
     }
 
-    /// A stopped guard must not block `alone`.
-    async fn order(&mut self, order: Order) -> io::Result<()> {
-        timeout(TASK_POLL, self.channel.send(&order)).await?
+    /// Sends a request with a timeout, because a stopped guard must not block `alone`.
+    async fn send_request(&mut self, request: GuardRequest) -> io::Result<()> {
+        timeout(TASK_POLL, self.channel.send(&request)).await?
     }
 
     /// Waits for the end of the command.
     pub(super) async fn command_status(&mut self) -> ExitStatus {
         ExitStatus::from_raw(match self.channel.receive().await {
-            Some(Event::CommandEnded { wait_status }) => wait_status,
+            Some(GuardEvent::CommandEnded { wait_status }) => wait_status,
             // The command dies with the guard.
-            Some(Event::Ready | Event::AllEnded) | None => Signal::KILL.as_raw(),
+            Some(GuardEvent::Ready | GuardEvent::AllEnded) | None => Signal::KILL.as_raw(),
         })
     }
 
@@ -184,7 +191,7 @@ impl Guard {
     /// over.
     pub(super) async fn await_descendants(&mut self) {
         while BootTime::now() < self.until
-            && timeout(TASK_POLL / 2, self.channel.receive::<Event>())
+            && timeout(TASK_POLL / 2, self.channel.receive::<GuardEvent>())
                 .await
                 .is_err()
         {}
@@ -201,12 +208,14 @@ impl Guard {
     /// Returns when the guard and all its descendants have ended.
     pub(super) async fn kill(mut self) {
         self.abort().await;
-        while self.channel.receive::<Event>().await.is_some() {}
+        while self.channel.receive::<GuardEvent>().await.is_some() {}
+
         // Somebody may have killed the guard before it could do its work.
         let _gone = self
             .pid()
             .map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let _gone = self.process.wait().await;
+
         if self.is_only_child {
             let _reported_by_the_guard = descendants::kill_all().await;
         }
@@ -217,14 +226,15 @@ impl Guard {
     }
 }
 
-/// The socket takes the place of the guard's standard input, so the command's input travels through
-/// it as a descriptor.
-fn send_input(socket: impl AsFd) -> io::Result<()> {
+/// Passes this process's standard input to the guard as a descriptor. The command cannot inherit
+/// it, because the socket takes the place of the guard's standard input.
+fn send_stdin(socket: impl AsFd) -> io::Result<()> {
     let input = io::stdin();
     let descriptors = [input.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
     rustix::net::sendmsg(
         socket,
         &[IoSlice::new(&[0])],
@@ -234,8 +244,9 @@ fn send_input(socket: impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-fn copy(name: &str, role: &str) -> io::Result<std::process::Command> {
+/// Prepares a copy of this program that runs in the given role.
+fn command_for_role(name: &str, role: &str) -> io::Result<std::process::Command> {
     let mut command = std::process::Command::new(program::own()?);
-    command.args(["alone", name, "--"]).env(ROLE, role);
+    command.args(["alone", name, "--"]).env(ROLE_VARIABLE, role);
     Ok(command)
 }

@@ -16,20 +16,20 @@ use tokio::sync::mpsc;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_proto::tasks::ledger::BEFORE_OUTPUT;
 
-/// More than a note holds, because colours are removed afterwards.
+/// Keeps more than a note holds, because colour codes are removed afterwards.
 const KEPT_BYTES: usize = 4 * TASK_TEXT_BYTES_MAX;
 
 pub(super) struct Tail {
-    shared: Arc<Mutex<Shared>>,
+    state: Arc<Mutex<TailState>>,
     /// Closes when the last thread has ended.
     copying: mpsc::Receiver<()>,
 }
 
 #[derive(Default)]
-struct Shared {
-    end: Vec<u8>,
-    /// Threads that wait for their reader.
-    writing: usize,
+struct TailState {
+    last_bytes: Vec<u8>,
+    /// The number of threads that are in a write, which a slow reader may block.
+    active_writers: usize,
     /// Why some output is lost.
     error: Option<String>,
 }
@@ -38,16 +38,18 @@ impl Tail {
     pub(super) fn attach(command: &mut Command) -> io::Result<Self> {
         let (alive, copying) = mpsc::channel(1);
         let tail = Self {
-            shared: Arc::default(),
+            state: Arc::default(),
             copying,
         };
+
         let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let errors = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let identity = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
         let is_one_file = identity(&output)? == identity(&errors)?;
         let to_errors = tail.copy_to(errors, alive.clone())?;
-        // Most programs hold their output back when it is no terminal. One pipe for one file keeps
-        // the order of lines.
+
+        // Most programs buffer output that is not a terminal, so a terminal is left to the command.
+        // If both streams go to one file, they share a pipe to keep the order of lines.
         if !output.is_terminal() {
             command.stdout(if is_one_file {
                 to_errors.try_clone()?
@@ -59,31 +61,37 @@ impl Tail {
         Ok(tail)
     }
 
-    fn copy_to(&self, mut to: File, alive: mpsc::Sender<()>) -> io::Result<PipeWriter> {
-        let (mut from, pipe) = io::pipe()?;
-        let shared = self.shared.clone();
+    fn copy_to(&self, mut destination: File, alive: mpsc::Sender<()>) -> io::Result<PipeWriter> {
+        let (mut source, pipe) = io::pipe()?;
+        let state = self.state.clone();
+
         std::thread::Builder::new()
             .name("output".to_owned())
             .spawn(move || {
                 let _alive = alive;
                 let mut buffer = vec![0; 64 * 1024];
                 loop {
-                    let piece = match from.read(&mut buffer) {
+                    let chunk = match source.read(&mut buffer) {
                         Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                         Ok(0) | Err(_) => return,
                         Ok(count) => buffer.split_at(count).0,
                     };
-                    let mut kept = shared.lock();
-                    kept.end.extend_from_slice(piece);
-                    let excess = kept.end.len().saturating_sub(KEPT_BYTES);
-                    kept.end.drain(..excess);
-                    kept.writing += 1;
-                    let written = MutexGuard::unlocked(&mut kept, || write_all(&mut to, piece));
-                    kept.writing -= 1;
-                    // The command learns of a reader that has gone. A full disk must not end it.
+
+                    let mut locked = state.lock();
+                    locked.last_bytes.extend_from_slice(chunk);
+                    let excess = locked.last_bytes.len().saturating_sub(KEPT_BYTES);
+                    locked.last_bytes.drain(..excess);
+
+                    locked.active_writers += 1;
+                    let written =
+                        MutexGuard::unlocked(&mut locked, || write_all(&mut destination, chunk));
+                    locked.active_writers -= 1;
+
+                    // Closing the pipe lets the command notice that its reader is gone. Other
+                    // errors, such as a full disk, must not end the command.
                     match written {
                         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-                        Err(error) => kept.error = Some(error.to_string()),
+                        Err(error) => locked.error = Some(error.to_string()),
                         Ok(()) => {}
                     }
                 }
@@ -91,49 +99,52 @@ impl Tail {
         Ok(pipe)
     }
 
-    /// After the command has ended, waits until its output is passed on. It does not wait for a
-    /// stranger that holds a pipe.
+    /// After the command has ended, waits until its output is passed on. Gives up after three idle
+    /// seconds, because an unrelated process may hold a pipe open.
     pub(super) async fn drain(&mut self) {
-        let mut idle_looks = 0;
-        while idle_looks < 3
+        let mut idle_checks = 0;
+        while idle_checks < 3
             && tokio::time::timeout(Duration::from_secs(1), self.copying.recv())
                 .await
                 .is_err()
         {
-            idle_looks = if self.shared.lock().writing == 0 {
-                idle_looks + 1
+            idle_checks = if self.state.lock().active_writers == 0 {
+                idle_checks + 1
             } else {
                 0
             };
         }
     }
 
-    /// The command cannot see that its output was lost, so `alone` must fail in its place.
+    /// Describes any loss of output. The command cannot see such a loss, so `alone` must fail in
+    /// its place.
     pub(super) fn loss(&self) -> Option<String> {
-        self.shared
+        self.state
             .lock()
             .error
             .as_ref()
             .map(|error| format!("a part of the command's output is lost: {error}"))
     }
 
-    /// The note with as much of the end as fits.
+    /// Returns `note`, followed by as much of the last output as fits.
     pub(super) fn append_to(&self, note: &str) -> String {
-        let text = plain(&self.shared.lock().end);
+        let text = plain(&self.state.lock().last_bytes);
         let room = TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + BEFORE_OUTPUT.len());
-        let (_, end) = text.split_at(text.ceil_char_boundary(text.len().saturating_sub(room)));
-        if end.is_empty() {
+        let (_, last_bytes) =
+            text.split_at(text.ceil_char_boundary(text.len().saturating_sub(room)));
+
+        if last_bytes.is_empty() {
             note.to_owned()
         } else {
-            [note, BEFORE_OUTPUT, end].concat()
+            [note, BEFORE_OUTPUT, last_bytes].concat()
         }
     }
 }
 
-/// Also waits for a descriptor that another process has made non-blocking.
-fn write_all(to: &mut File, mut bytes: &[u8]) -> io::Result<()> {
+/// Writes all bytes, even if another process has made the descriptor non-blocking.
+fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
-        match to.write(bytes) {
+        match destination.write(bytes) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(count) => bytes = bytes.split_at(count).1,
             Err(error)
@@ -142,8 +153,8 @@ fn write_all(to: &mut File, mut bytes: &[u8]) -> io::Result<()> {
                     io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
                 ) =>
             {
-                let _the_next_write_tells =
-                    rustix::event::poll(&mut [PollFd::new(to, PollFlags::OUT)], None);
+                let _next_write_reports_errors =
+                    rustix::event::poll(&mut [PollFd::new(destination, PollFlags::OUT)], None);
             }
             Err(error) => return Err(error),
         }
@@ -151,7 +162,7 @@ fn write_all(to: &mut File, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// A program's output without colours and other control characters.
+/// Returns a program's output without colour codes and other control characters.
 pub(crate) fn plain(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");
@@ -160,10 +171,11 @@ pub(crate) fn plain(output: &[u8]) -> String {
         part.split_once(|last: char| last.is_ascii_alphabetic())
             .map_or("", |(_, rest)| rest)
     });
-    let kept = first
+
+    let printable = first
         .into_iter()
         .chain(rest)
         .flat_map(str::chars)
         .filter(|it| !it.is_control() || matches!(it, '\n' | '\t'));
-    kept.collect::<String>().trim().to_owned()
+    printable.collect::<String>().trim().to_owned()
 }

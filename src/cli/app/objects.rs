@@ -5,7 +5,7 @@ use hyper::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Answer, Client, escape};
+use crate::client::{Client, NodeResponse, escape};
 use crate::output::{self, Done, Failure};
 use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
 use ringfort_apps::objects::view::ObjectView;
@@ -38,21 +38,22 @@ pub struct CallArguments {
 /// Prints a response. JSON output is passed through as text, because an object's state can be
 /// nested too deeply for `serde_json::Value`, or contain strings that it rejects.
 async fn print<T: DeserializeOwned>(
-    response: Answer,
+    response: NodeResponse,
     as_json: bool,
     print_text: impl FnOnce(T),
 ) -> Done {
     let bytes = response.bytes().await?;
-    let read = serde_json::from_slice(&bytes).map_err(|error| {
+    let parsed = serde_json::from_slice(&bytes).map_err(|error| {
         Failure::new(
             Exit::BadData,
             format!("the answer is not understood: {error}"),
         )
     })?;
+
     if as_json {
         output::line(String::from_utf8_lossy(&bytes))
     } else {
-        print_text(read)
+        print_text(parsed)
     }
     Ok(())
 }
@@ -94,6 +95,7 @@ pub(super) async fn call(
         .map(serde_json::from_str)
         .transpose()
         .map_err(invalid_json)?;
+
     let call = MethodCall {
         class: object.class,
         id: object.id,
@@ -122,55 +124,48 @@ pub(super) async fn show(
         escape(class.as_bytes()),
         escape(id.as_bytes())
     );
-    print(
-        client.send(Method::GET, &path, &[], full_body("")).await?,
-        as_json,
-        |object: ObjectView| {
-            let facts = [
-                (
-                    "state",
-                    Some(
-                        object
-                            .state
-                            .as_ref()
-                            .map_or("none", |json| json.get())
-                            .to_owned(),
-                    ),
-                ),
-                (
-                    "format",
-                    object.state.is_some().then(|| object.format.to_string()),
-                ),
-                (
-                    "timer",
-                    Some(object.wake_at.unwrap_or_else(|| "none".to_owned())),
-                ),
-                ("next try", object.next_try),
-                (
-                    "undelivered puts",
-                    (object.undelivered_puts > 0).then(|| object.undelivered_puts.to_string()),
-                ),
-                (
-                    "alarms",
-                    (!object.alarms.is_empty()).then(|| object.alarms.join(", ")),
-                ),
-                (
-                    "last failure",
-                    object
-                        .last_failure
-                        .map(|it| format!("{}: {}", it.at, it.error)),
-                ),
-            ];
-            output::table(
-                &facts
-                    .into_iter()
-                    .filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))
-                    .collect::<Vec<_>>(),
-            );
-            object.unanswered.iter().for_each(|it| {
-                output::note(format_args!("{} is left out: {}", it.machine, it.why))
-            });
-        },
-    )
-    .await
+    let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+    print(response, as_json, print_object).await
+}
+
+fn print_object(object: ObjectView) {
+    let state = object.state.as_ref().map_or("none", |json| json.get());
+    let fields = [
+        ("state", Some(state.to_owned())),
+        (
+            "format",
+            object.state.is_some().then(|| object.format.to_string()),
+        ),
+        (
+            "timer",
+            Some(object.wake_at.unwrap_or_else(|| "none".to_owned())),
+        ),
+        ("next try", object.next_try),
+        (
+            "undelivered puts",
+            (object.undelivered_puts > 0).then(|| object.undelivered_puts.to_string()),
+        ),
+        (
+            "alarms",
+            (!object.alarms.is_empty()).then(|| object.alarms.join(", ")),
+        ),
+        (
+            "last failure",
+            object
+                .last_failure
+                .map(|it| format!("{}: {}", it.at, it.error)),
+        ),
+    ];
+    let rows: Vec<_> = fields
+        .into_iter()
+        .filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))
+        .collect();
+    output::table(&rows);
+
+    for missing in &object.unanswered {
+        output::note(format_args!(
+            "{} is left out: {}",
+            missing.machine, missing.why
+        ));
+    }
 }

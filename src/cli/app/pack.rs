@@ -38,8 +38,8 @@ const ESBUILD_OPTIONS: [&str; 10] = [
 ];
 const INLINE_SOURCE_MAP_PREFIX: &str = "\n//# sourceMappingURL=data:application/json";
 
-fn bad_data(why: impl Into<String>) -> Failure {
-    Failure::new(Exit::BadData, why)
+fn bad_data(reason: impl Into<String>) -> Failure {
+    Failure::new(Exit::BadData, reason)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {
@@ -47,13 +47,13 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 pub(super) fn keygen(private: &Path, public: &Path) -> Done {
-    if let Some(taken) = [private, public]
+    if let Some(existing) = [private, public]
         .into_iter()
         .find(|file| file.is_file() || private == public)
     {
         return Err(bad_data(format!(
             "{}: name two files that do not exist yet",
-            taken.display()
+            existing.display()
         )));
     }
 
@@ -92,14 +92,14 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
 pub(super) async fn write(
     dir: &Path,
     key: Option<&Path>,
-    to: Option<&Path>,
+    destination: Option<&Path>,
     as_json: bool,
 ) -> Done {
     let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
     if package.manifest.leaves_staff_paths_open() {
-        let why = "this app has pages and fleets, so name the paths that devices may call, such as \
+        let reason = "this app has pages and fleets, so name the paths that devices may call, such as \
                    `devices = [\"/app/readings\"]`; all others are then for staff";
-        return Err(bad_data(package.manifest.error_at(&["web"], why)));
+        return Err(bad_data(package.manifest.error_at(&["web"], reason)));
     }
     host::try_loading(&package).await.map_err(bad_data)?;
 
@@ -112,25 +112,25 @@ pub(super) async fn write(
     }
 
     let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
-    let to = to.map_or(file_name.clone(), |to| {
-        if to.is_dir() {
-            to.join(file_name)
+    let destination = destination.map_or(file_name.clone(), |destination| {
+        if destination.is_dir() {
+            destination.join(file_name)
         } else {
-            to.to_owned()
+            destination.to_owned()
         }
     });
-    user_file::write(&to, &package.bytes, Privacy::Public)
-        .map_err(|error| Failure::io(to.display(), &error))?;
+    user_file::write(&destination, &package.bytes, Privacy::Public)
+        .map_err(|error| Failure::io(destination.display(), &error))?;
 
     match as_json {
-        _ if user_file::is_stdout(&to) => {}
+        _ if user_file::is_stdout(&destination) => {}
         true => output::json(&json!({
-            "file": to.to_string_lossy(),
+            "file": destination.to_string_lossy(),
             "name": name,
             "version": version,
             "sha256": codec::hex(&package.id),
         })),
-        false => output::line(to.display()),
+        false => output::line(destination.display()),
     }
     Ok(())
 }
@@ -143,9 +143,9 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
         .as_deref()
         .or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE))
     {
-        Some(main) => {
-            build_code_entries(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?
-        }
+        Some(main) => build_code_entries(dir, main, |reason| {
+            bad_data(manifest.error_at(&["main"], reason))
+        })?,
         None if manifest.web.is_some() => Entries::new(),
         None => {
             output::note(
@@ -158,21 +158,22 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
     if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
         entries.extend(
             pages::read(dir, web_dir)
-                .map_err(|why| bad_data(manifest.error_at(&["web", "dir"], why)))?,
+                .map_err(|reason| bad_data(manifest.error_at(&["web", "dir"], reason)))?,
         );
     }
-    manifest
-        .web
-        .iter()
-        .flat_map(|web| pages::warnings(web, &entries))
-        .for_each(output::note);
+    if let Some(web) = &manifest.web {
+        for warning in pages::warnings(web, &entries) {
+            output::note(warning);
+        }
+    }
+
     assemble(dir, &manifest, entries, key)
 }
 
-/// The app's package with a test file as its code.
+/// Builds the app's package with a test file as its code.
 pub(super) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
     let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
-    let code = build_code_entries(dir, file, |why| bad_data(format!("{file}: {why}")))?;
+    let code = build_code_entries(dir, file, |reason| bad_data(format!("{file}: {reason}")))?;
     Ok(assemble(dir, &manifest, code, None)?.with_source_name(file))
 }
 
@@ -186,7 +187,8 @@ fn assemble(
     for (file, path) in manifest.files() {
         entries.insert(
             package::archive_path(file),
-            read(&dir.join(file)).map_err(|why| bad_data(manifest.error_at(&path, why.message)))?,
+            read(&dir.join(file))
+                .map_err(|reason| bad_data(manifest.error_at(&path, reason.message)))?,
         );
     }
 
@@ -199,7 +201,8 @@ fn assemble(
         },
     )
     .map_err(bad_data)?;
-    setup::check(&package).map(|()| package).map_err(bad_data)
+    setup::check(&package).map_err(bad_data)?;
+    Ok(package)
 }
 
 /// Finds esbuild in the app's directory or its workspace. Anybody can write to a parent such as
@@ -233,14 +236,14 @@ fn is_workspace(dir: &Path) -> bool {
         || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
-/// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and
-/// any source map.
+/// Returns the package entries for the entry point `main`: its code, bundled if esbuild is
+/// installed, and any source map.
 fn build_code_entries(
     dir: &Path,
     main: &str,
     to_failure: impl Fn(&str) -> Failure,
 ) -> Result<Entries, Failure> {
-    let main_bytes = read(&dir.join(main)).map_err(|why| to_failure(&why.message))?;
+    let main_bytes = read(&dir.join(main)).map_err(|reason| to_failure(&reason.message))?;
     let absolute_dir = dir
         .canonicalize()
         .map_err(|error| Failure::io(dir.display(), &error))?;

@@ -17,10 +17,10 @@ pub enum Template {
     Hub,
 }
 
-/// A path, and the file's text.
-type Files = &'static [(&'static str, &'static str)];
+/// The path and the text of each file.
+type TemplateFiles = &'static [(&'static str, &'static str)];
 
-const SENSORS: Files = &[
+const SENSORS: TemplateFiles = &[
     ("app.toml", include_str!("new/app.toml")),
     ("app.js", include_str!("new/app.js")),
     ("app.test.js", include_str!("new/app.test.js")),
@@ -28,7 +28,7 @@ const SENSORS: Files = &[
     ("pages/page.js", include_str!("new/pages/page.js")),
 ];
 
-const HUB: Files = &[
+const HUB: TemplateFiles = &[
     (
         "app.toml",
         include_str!("../../../docs/examples/hub/app.toml"),
@@ -64,7 +64,7 @@ const HUB: Files = &[
     ),
 ];
 
-const COMMON: Files = &[
+const COMMON: TemplateFiles = &[
     ("web.d.ts", include_str!("new/web.d.ts")),
     ("ringfort.d.ts", include_str!("new/ringfort.d.ts")),
     ("tsconfig.json", include_str!("new/tsconfig.json")),
@@ -86,13 +86,13 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
     let files = || own_files.iter().chain(COMMON);
 
     let failed = |error| Failure::io(dir.display(), &error);
-    if let Some(taken) = files()
+    if let Some(existing) = files()
         .map(|(file, _)| dir.join(file))
         .find(|path| path.exists())
     {
         return Err(Failure::new(
             Exit::Usage,
-            format!("{} exists; nothing was written", taken.display()),
+            format!("{} exists; nothing was written", existing.display()),
         ));
     }
 
@@ -108,6 +108,7 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
     } else {
         default_name
     };
+
     for (file, text) in files() {
         let text = text.replace(
             &format!("name = \"{default_name}\""),
@@ -115,6 +116,7 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
         );
         user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(failed)?;
     }
+
     output::note(format_args!(
         "wrote the app `{name}`; run it with `ringfort dev --app {}`",
         dir.display()

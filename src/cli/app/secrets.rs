@@ -16,7 +16,7 @@ use ringfort_apps::view::AppStatus;
 use ringfort_proto::app::SECRET_BYTES_MAX;
 use ringfort_proto::control::secret::Secret;
 
-/// A file in UTF-16 and with carriage returns is larger than its secret.
+/// Allows for a file in UTF-16 with carriage returns, which is larger than its secret.
 const FILE_BYTES_MAX: usize = 3 * SECRET_BYTES_MAX;
 
 #[derive(Subcommand, Debug)]
@@ -52,7 +52,7 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
                 .any(|it| it.name == *name && it.about.is_some());
             let value = Secret::new(secrets::from_typed(&read_value(file.as_deref())?));
             client
-                .tell(Method::PUT, &path(name), &SetSecretRequest { value })
+                .request_with_body(Method::PUT, &path(name), &SetSecretRequest { value })
                 .await?;
 
             let caveat = if is_declared {
@@ -64,7 +64,7 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
             Ok(())
         }
         Some(SecretsCommand::Rm { name }) => {
-            client.ask(Method::DELETE, &path(name)).await?;
+            client.request(Method::DELETE, &path(name)).await?;
             output::note(format_args!("secret `{name}` is removed"));
             Ok(())
         }
@@ -76,18 +76,20 @@ fn read_value(file: Option<&Path>) -> Result<String, Failure> {
         return prompt::hidden("value (one line; it is not shown): ");
     }
 
-    file.into_iter().for_each(secret::warn_if_open);
+    if let Some(file) = file {
+        secret::warn_if_open(file);
+    }
     secret::read_text(file.unwrap_or(Path::new("-")), FILE_BYTES_MAX)
 }
 
 fn print(secrets: Vec<AppSecret>) {
-    let row = |it: AppSecret| {
-        let about = it
+    let row = |secret: AppSecret| {
+        let about = secret
             .about
             .unwrap_or_else(|| "No running app declares it".to_owned());
         [
-            it.name,
-            if it.is_set { "yes" } else { "no" }.to_owned(),
+            secret.name,
+            if secret.is_set { "yes" } else { "no" }.to_owned(),
             about,
         ]
     };

@@ -64,12 +64,12 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
             &json!(list(client).await?),
             as_json,
             |servers: Vec<AppServer>| {
-                let row = |it: AppServer| {
+                let row = |server: AppServer| {
                     [
-                        it.name,
-                        text(it.origin),
-                        if it.has_secret { "yes" } else { "no" }.to_owned(),
-                        text(it.about),
+                        server.name,
+                        text(server.origin),
+                        if server.has_secret { "yes" } else { "no" }.to_owned(),
+                        text(server.about),
                     ]
                 };
                 print_table(
@@ -91,10 +91,10 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
         }
         Some(ServersCommand::Set(arguments)) => set(client, arguments).await,
         Some(ServersCommand::Test { name }) => {
-            let tested = client
-                .ask(Method::POST, &format!("{}/test", path(name)))
+            let response = client
+                .request(Method::POST, &format!("{}/test", path(name)))
                 .await?;
-            output::answer(&tested, as_json, |TestResult { status }| {
+            output::answer(&response, as_json, |TestResult { status }| {
                 output::line(format_args!(
                     "server `{name}` responded with the status {status}"
                 ));
@@ -126,8 +126,9 @@ pub(super) async fn set(
         .map(secret::read)
         .transpose()?
         .map(|it| Secret::new(it.reveal().clone()));
+
     client
-        .tell(
+        .request_with_body(
             Method::PUT,
             &path(name),
             &Address {
@@ -163,7 +164,7 @@ async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {
 }
 
 async fn remove(client: &Client, name: &str) -> Done {
-    client.ask(Method::DELETE, &path(name)).await.map(drop)
+    client.request(Method::DELETE, &path(name)).await.map(drop)
 }
 
 fn path(name: &str) -> String {

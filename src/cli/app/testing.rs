@@ -24,7 +24,7 @@ use site::TestEnvironment;
 const TEST_FILE_SUFFIXES: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
 
 #[derive(Serialize)]
-struct Report {
+struct TestReport {
     name: String,
     ms: u64,
     failure: Option<String>,
@@ -49,13 +49,11 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
         output::json(&json!({ "tests": reports }));
     }
 
-    match (
-        reports.len(),
-        reports
-            .iter()
-            .filter(|report| report.failure.is_some())
-            .count(),
-    ) {
+    let failed = reports
+        .iter()
+        .filter(|report| report.failure.is_some())
+        .count();
+    match (reports.len(), failed) {
         (0, _) if filter.is_empty() => Err(Failure::new(
             Exit::NoInput,
             format!(
@@ -67,28 +65,28 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
             Exit::NoInput,
             format!("no test has `{filter}` in its name"),
         )),
-        (all, 0) => {
-            output::note(format_args!("{all} of {all} tests passed"));
+        (total, 0) => {
+            output::note(format_args!("{total} of {total} tests passed"));
             Ok(())
         }
-        (all, failed) => Err(Failure::new(
+        (total, failed) => Err(Failure::new(
             Exit::BadData,
-            format!("{failed} of {all} tests failed"),
+            format!("{failed} of {total} tests failed"),
         )),
     }
 }
 
-async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>, Failure> {
+async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestReport>, Failure> {
     let app = Arc::new(pack::build(dir, None)?);
     host::try_loading(&app)
         .await
-        .map_err(|why| Failure::new(Exit::BadData, why))?;
+        .map_err(|reason| Failure::new(Exit::BadData, reason))?;
     let mut reports = Vec::new();
 
     for path in
         find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))?
     {
-        if is_of_another_runner(&dir.join(&path))
+        if is_for_another_runner(&dir.join(&path))
             .map_err(|error| Failure::io(path.display(), &error))?
         {
             output::note(format_args!(
@@ -102,7 +100,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
         let file = Arc::new(pack::build_test(dir, &path)?);
         let names = testing::list_tests(&file)
             .await
-            .map_err(|why| Failure::new(Exit::BadData, format!("{path}: {why}")))?;
+            .map_err(|reason| Failure::new(Exit::BadData, format!("{path}: {reason}")))?;
 
         for name in names {
             let full_name = format!("{path}: {name}");
@@ -110,11 +108,11 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
                 continue;
             }
 
-            let began = time::mono();
-            let TestResult { failure, log } = run_one(dir, &app, &file, &name).await?;
-            let report = Report {
+            let started = time::mono();
+            let TestResult { failure, log } = run_test(dir, &app, &file, &name).await?;
+            let report = TestReport {
                 name: full_name,
-                ms: time::millis(began.elapsed()),
+                ms: time::millis(started.elapsed()),
                 failure,
                 log,
             };
@@ -127,19 +125,19 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
     Ok(reports)
 }
 
-async fn run_one(
+async fn run_test(
     dir: &Path,
     app: &Arc<Package>,
     file: &Arc<Package>,
     name: &str,
 ) -> Result<TestResult, Failure> {
-    let site = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
+    let environment = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
     let mut result = tokio::select! {
-        result = testing::run(file, name, Arc::clone(&site).api()) => result,
-        failure = site.mocks.serve() => return Err(failure),
+        result = testing::run(file, name, Arc::clone(&environment).api()) => result,
+        failure = environment.mocks.serve() => return Err(failure),
     };
 
-    let LogView { lines, .. } = site.node.owner.get("/v1/app/logs").await?;
+    let LogView { lines, .. } = environment.node.owner.get("/v1/app/logs").await?;
     result.log.extend(
         lines
             .iter()
@@ -148,11 +146,11 @@ async fn run_one(
     Ok(result)
 }
 
-/// The files of Vitest, Jest and Node have the same suffixes, but register their tests by calls.
-/// They cannot be loaded to find that out, because they import their runner.
-fn is_of_another_runner(path: &Path) -> io::Result<bool> {
-    // Without the zero bytes, a file in UTF-16 is taken too, and gets the error that names its
-    // encoding.
+/// Whether a file belongs to Vitest, Jest or Node. Their files have the same suffixes, but register
+/// tests by calls. They cannot be loaded to find that out, because they import their runner.
+fn is_for_another_runner(path: &Path) -> io::Result<bool> {
+    // Without the zero bytes, a file in UTF-16 is recognised too, so it later gets the error that
+    // names its encoding.
     let code = String::from_utf8_lossy(&std::fs::read(path)?).replace('\0', "");
     let registers_test = |line: &str| {
         let callee = line.split(['(', '.']).next().unwrap_or_default();
@@ -163,9 +161,9 @@ fn is_of_another_runner(path: &Path) -> io::Result<bool> {
 }
 
 /// Finds test files recursively. The returned paths are relative to `root`, and sorted.
-fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
+fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(root.join(below))? {
+    for entry in std::fs::read_dir(root.join(subdirectory))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with('.') || ["node_modules", "ringfort-dev"].contains(&&*name) {
@@ -173,12 +171,12 @@ fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
         }
 
         if entry.file_type()?.is_dir() {
-            found.extend(find_files(root, &below.join(entry.file_name()))?);
+            found.extend(find_files(root, &subdirectory.join(entry.file_name()))?);
         } else if TEST_FILE_SUFFIXES
             .iter()
             .any(|ending| name.ends_with(ending))
         {
-            found.push(below.join(name));
+            found.push(subdirectory.join(name));
         }
     }
 
@@ -187,12 +185,12 @@ fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn print(
-    Report {
+    TestReport {
         name,
         ms,
         failure,
         log,
-    }: &Report,
+    }: &TestReport,
 ) {
     let Some(failure) = failure else {
         return output::line(format_args!("ok      {name} ({ms} ms)"));

@@ -1,5 +1,5 @@
-//! Shows how far a backup or a restore is. Only the node knows, because the file's size and content
-//! are hidden from the command. So it is polled beside the transfer.
+//! Shows the progress of a backup or a restore. The command cannot see the file's size and content,
+//! so it polls the node during the transfer.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use crate::output;
 use crate::transfer::Progress;
 use ringfort_api::backup::Backups;
 
-const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `work`, and meanwhile shows the node's job of this name in place of the transferred bytes.
-pub(crate) async fn showing<T>(
+pub(crate) async fn with_job_progress<T>(
     client: &Client,
     job: Option<(String, Progress)>,
     work: impl Future<Output = T>,
@@ -20,29 +20,35 @@ pub(crate) async fn showing<T>(
         return work.await;
     };
     let poll = async {
-        let mut opened = 0;
+        let mut opened_count = 0;
         loop {
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
 
-            // The transfer itself reports a node that fails.
+            // If the node fails, the transfer reports that.
             let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else {
                 continue;
             };
-            let mut all = machines
+            let mut matching = machines
                 .into_iter()
                 .flat_map(|machine| machine.running)
                 .filter(|it| it.name == name);
-            // With two of one name, it is not known which is this command's.
-            let (Some(running), None) = (all.next().filter(|it| it.percent.is_some()), all.next())
-            else {
+            // If two jobs have this name, it is unknown which one belongs to this command.
+            let (Some(running), None) = (
+                matching.next().filter(|it| it.percent.is_some()),
+                matching.next(),
+            ) else {
                 continue;
             };
 
-            if let Some(new) = running.open.get(opened..).filter(|new| !new.is_empty()) {
-                progress
-                    .bar
-                    .suspend(|| output::note(format_args!("in service: {}", new.join(", "))));
-                opened = running.open.len();
+            if let Some(newly_opened) = running
+                .open
+                .get(opened_count..)
+                .filter(|newly_opened| !newly_opened.is_empty())
+            {
+                progress.bar.suspend(|| {
+                    output::note(format_args!("in service: {}", newly_opened.join(", ")))
+                });
+                opened_count = running.open.len();
             }
             progress.show_text(running.summary());
         }

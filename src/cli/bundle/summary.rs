@@ -7,40 +7,41 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use zip::ZipArchive;
 
-use super::{in_order, read_plain};
+use super::{read_plain, sort_parts};
 use crate::output::{self, Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_diagnostics::summary::SUMMARY_BYTES_MAX;
 
-const FILE: &str = "summary.json";
+const SUMMARY_FILE: &str = "summary.json";
 /// A bundle's summary is indented, and an editor may have saved it as UTF-16.
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
 pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
-    let paths = in_order(paths).map_err(|why| Failure::new(Exit::BadData, why))?;
+    let paths = sort_parts(paths).map_err(|reason| Failure::new(Exit::BadData, reason))?;
     let Some(first) = paths.first() else {
         return Ok(());
     };
-    let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}", first.display()));
+    let bad_data =
+        |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}", first.display()));
 
     let mut bytes = if first.is_dir() {
-        let file = first.join(FILE);
+        let file = first.join(SUMMARY_FILE);
         user_file::read(&file).map_err(|error| Failure::io(file.display(), &error))?
     } else {
-        read_plain(&paths, key, bad)?
+        read_plain(&paths, key, bad_data)?
     };
     if bytes.starts_with(b"PK") {
-        bytes = extract(bytes).map_err(bad)?;
+        bytes = extract(bytes).map_err(bad_data)?;
     }
 
-    // It stays a plain value, which keeps the fields of a newer release.
+    // The summary stays an untyped value, which keeps the fields of a newer release.
     let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
     let summary = serde_json::from_str::<Value>(&text)
         .ok()
         .filter(|it| it.get("format").and(it.get("cluster")).is_some());
     let summary = summary.ok_or_else(|| {
-        bad("this is neither a bundle nor a summary; of a mail, give the attachment".into())
+        bad_data("this is neither a bundle nor a summary; of a mail, give the attachment".into())
     })?;
     output::json(&summary);
     Ok(())
@@ -49,14 +50,14 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
 fn extract(bundle: Vec<u8>) -> Result<Vec<u8>, String> {
     let mut zip = ZipArchive::new(Cursor::new(bundle))
         .map_err(|error| format!("this is no whole bundle ({error})"))?;
-    let entry = zip
-        .by_name(FILE)
-        .map_err(|_missing| format!("it has no {FILE}; releases before 0.5.0 wrote none"))?;
+    let entry = zip.by_name(SUMMARY_FILE).map_err(|_missing| {
+        format!("it has no {SUMMARY_FILE}; releases before 0.5.0 wrote none")
+    })?;
 
     let mut bytes = Vec::new();
     entry
         .take(FILE_BYTES_MAX as u64)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("{FILE}: {error}"))?;
+        .map_err(|error| format!("{SUMMARY_FILE}: {error}"))?;
     Ok(bytes)
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::node::DevNode;
 use super::pages::WebPort;
-use super::{order, patiently, sign_in_path, write_dev_file};
+use super::{request_with_retries, sign_in_path, with_retries, write_dev_file};
 use crate::app::{self, pack};
 use crate::client::Client;
 use crate::output::{self, Done, Failure, read};
@@ -25,38 +25,39 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 
 /// Polling also works on shared folders, which send no events.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const FACTORY_KEY: &str = "factory.key";
 const DEVICE: &str = "dev-1";
 
-/// The time and size of each file.
+/// The modification time and the size of each file.
 type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
 pub(super) struct DevApp {
     source: PathBuf,
     data: PathBuf,
-    /// The first is used for as long as it answers.
+    /// The URL and the client of each node. The first node is used for as long as it responds.
     nodes: Vec<(String, Client)>,
     factory: Factory,
-    seen: Snapshot,
+    last_snapshot: Snapshot,
     /// A device's token for each fleet.
     tokens: BTreeMap<String, String>,
-    /// Empty once they are open.
+    /// The ports that are not open yet.
     web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
     has_failed: bool,
 }
 
 pub(super) fn check_directory(source: &Path) -> Done {
-    let why = format!(
+    let reason = format!(
         "{} has no {}; `ringfort app new DIR` writes an app",
         source.display(),
         manifest::FILE_NAME
     );
+
     if source.join(manifest::FILE_NAME).exists() {
         Ok(())
     } else {
-        Err(Failure::new(Exit::NoInput, why))
+        Err(Failure::new(Exit::NoInput, reason))
     }
 }
 
@@ -68,41 +69,43 @@ pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
             .map_err(failed)?;
     }
     Factory::new(&user_file::read(file).map_err(failed)?)
-        .map_err(|why| Failure::new(Exit::BadData, format!("{}: {why}", file.display())))
+        .map_err(|reason| Failure::new(Exit::BadData, format!("{}: {reason}", file.display())))
 }
 
 impl DevApp {
-    /// A mistake in the app is only printed, because the next change may correct it.
+    /// Applies the app for the first time. A mistake in the app is only printed, because the next
+    /// change may correct it.
     pub(super) async fn start(
         source: &Path,
         data: &Path,
         nodes: &[DevNode],
     ) -> Result<Self, Failure> {
-        let whole = |dir: &Path| {
+        let canonicalize = |dir: &Path| {
             dir.canonicalize()
                 .map_err(|error| Failure::io(dir.display(), &error))
         };
         let mut app = Self {
-            source: whole(source)?,
-            data: whole(data)?,
+            source: canonicalize(source)?,
+            data: canonicalize(data)?,
             nodes: nodes
                 .iter()
-                .map(|node| (node.url.clone(), node.local()))
+                .map(|node| (node.url.clone(), node.control_client()))
                 .collect(),
             factory: open_factory(&data.join(FACTORY_KEY))?,
-            seen: Snapshot::new(),
+            last_snapshot: Snapshot::new(),
             tokens: BTreeMap::new(),
-            web_ports: nodes.iter().map(WebPort::of).collect(),
+            web_ports: nodes.iter().map(WebPort::new).collect(),
             web_urls: Vec::new(),
             has_failed: false,
         };
-        // Through each node, so that all have them before the package arrives.
+
+        // Send the settings through each node, so that all have them before the package arrives.
         for (_, node) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),
                 ("import_dir", &app.source.to_string_lossy()),
             ] {
-                order(
+                request_with_retries(
                     node,
                     Method::PUT,
                     &format!("/v1/settings/{key}"),
@@ -111,16 +114,18 @@ impl DevApp {
                 .await?;
             }
         }
+
         app.apply_if_changed().await;
         Ok(app)
     }
 
+    /// Prints the app's log, applies each change of its directory, and keeps `dev.json` current.
     pub(super) async fn follow(mut self, dir: &Path, mut dev_file: Value) -> Done {
         let mut after = String::new();
-        let mut told = BTreeMap::new();
+        let mut printed_tokens = BTreeMap::new();
         let mut has_printed_pages = false;
         while let Some((url, node)) = self.nodes.first() {
-            if let Some(pages) = self.web_urls.first().filter(|_| !has_printed_pages) {
+            if !has_printed_pages && let Some(pages) = self.web_urls.first() {
                 has_printed_pages = true;
                 output::note(format_args!("Pages:    {pages}"));
                 match sign_in_path(node).await {
@@ -137,7 +142,7 @@ impl DevApp {
             for (fleet, token) in self
                 .tokens
                 .iter()
-                .filter(|(fleet, _)| !told.contains_key(*fleet))
+                .filter(|(fleet, _)| !printed_tokens.contains_key(*fleet))
             {
                 output::note(format_args!(
                     "Call the app as device {DEVICE} of fleet {fleet}:"
@@ -146,7 +151,8 @@ impl DevApp {
                     "  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"
                 ));
             }
-            told.clone_from(&self.tokens);
+            printed_tokens.clone_from(&self.tokens);
+
             match node
                 .get::<LogView>(&format!("/v1/app/logs?after={after}"))
                 .await
@@ -159,7 +165,7 @@ impl DevApp {
                     after = page.next;
                     self.apply_if_changed().await;
                 }
-                // `dev` tells of a node that has ended.
+                // Try the next node. `watch_nodes` reports a node that has ended.
                 Err(_) => self.nodes.rotate_left(1),
             }
 
@@ -168,7 +174,7 @@ impl DevApp {
             if dev_file != written {
                 write_dev_file(dir, &dev_file)?;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -183,12 +189,13 @@ impl DevApp {
     }
 
     async fn apply_if_changed(&mut self) {
-        let mut now = Snapshot::new();
-        self.look(&self.source, &mut now);
-        if now == self.seen {
+        let mut snapshot = Snapshot::new();
+        self.scan(&self.source, &mut snapshot);
+        if snapshot == self.last_snapshot {
             return;
         }
-        self.seen = now;
+
+        self.last_snapshot = snapshot;
         let failure = self.apply().await.err();
         self.has_failed = failure.is_some();
         if let Some(Failure { message, .. }) = failure {
@@ -196,8 +203,9 @@ impl DevApp {
         }
     }
 
-    /// Files come and go while an editor saves. `apply` reports one that it cannot read.
-    fn look(&self, dir: &Path, snapshot: &mut Snapshot) {
+    /// Adds the files below `dir` to the snapshot. Errors are ignored, because files come and go
+    /// while an editor saves, and `apply` reports a file that it cannot read.
+    fn scan(&self, dir: &Path, snapshot: &mut Snapshot) {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             // A log may be this command's own output.
@@ -211,8 +219,9 @@ impl DevApp {
             {
                 continue;
             }
+
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                self.look(&path, snapshot);
+                self.scan(&path, snapshot);
             } else if let Ok(file) = path.metadata() {
                 snapshot.insert(path, (file.modified().ok(), file.len()));
             }
@@ -223,8 +232,10 @@ impl DevApp {
         let Some((_, node)) = self.nodes.first() else {
             return Ok(());
         };
-        let began = time::mono();
+
+        let started = time::mono();
         let package = pack::build(&self.source, None)?;
+
         // A developer wants to see a failing version, not the one before it.
         let deploy = || {
             app::send_package(
@@ -234,7 +245,7 @@ impl DevApp {
                 &package.bytes,
             )
         };
-        let plan: Plan = read(&patiently(deploy).await?)?;
+        let plan: Plan = read(&with_retries(deploy).await?)?;
 
         for fleet in package.manifest.fleets.keys() {
             add_key(node, fleet, &self.factory).await?;
@@ -242,7 +253,7 @@ impl DevApp {
                 fleet.clone(),
                 self.factory
                     .token(fleet, DEVICE, None)
-                    .map_err(|why| Failure::new(Exit::Internal, why))?,
+                    .map_err(|reason| Failure::new(Exit::Internal, reason))?,
             );
         }
 
@@ -251,6 +262,7 @@ impl DevApp {
                 "secret `{name}` has a random value; `ringfort app secrets set {name}` replaces it"
             ));
         }
+
         for port in self
             .web_ports
             .extract_if(.., |_| package.manifest.web.is_some())
@@ -268,14 +280,14 @@ impl DevApp {
                 "applied {} {} in {} ms",
                 plan.name,
                 plan.version,
-                began.elapsed().as_millis()
+                started.elapsed().as_millis()
             ));
         }
         Ok(())
     }
 }
 
-/// Returns the names of the secrets that it has set.
+/// Gives each unset secret a random value, and returns the names of those secrets.
 pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String>, Failure> {
     let AppStatus { secrets, .. } = node.get("/v1/app").await?;
     let missing = Vec::from_iter(
@@ -284,10 +296,11 @@ pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String
             .filter(|secret| !secret.is_set)
             .map(|secret| secret.name),
     );
+
     for name in &missing {
         let value =
             codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
-        order(
+        request_with_retries(
             node,
             Method::PUT,
             &format!("/v1/app/secrets/{name}"),
@@ -298,6 +311,7 @@ pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String
     Ok(missing)
 }
 
+/// Adds the factory's public key to a fleet that lacks it.
 pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Done {
     let path = format!("/v1/fleets/{fleet}");
     let FleetView {
@@ -308,9 +322,10 @@ pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Do
         rate,
         ..
     } = node.get(&path).await?;
+
     if !fingerprints.contains(&factory.public.fingerprint()) {
         keys.push(keys::write_public(&factory.public));
-        order(
+        request_with_retries(
             node,
             Method::PUT,
             &path,

@@ -1,6 +1,6 @@
-//! What a node of `ringfort dev` prints goes into a file beside its data directory, and to the
-//! terminal where that is wanted. A full file becomes the older one of two: a trial may run for
-//! days. The node's own log, which `ringfort logs` reads, has more.
+//! Writes the output of a node of `ringfort dev` to a file beside its data directory, and on
+//! request to the terminal. A trial may run for days, so a full file is rotated, and two files are
+//! kept. The node's own log, which `ringfort logs` reads, has more detail.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,73 +17,77 @@ use tokio::task::JoinHandle;
 use crate::output;
 use ringfort_runtime::worker;
 
-/// Bytes of each of the two files into which `ringfort dev` puts what one node prints: days of a
-/// node at rest.
+/// The size limit of each of a node's two log files. It holds days of an idle node's output.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// How long the last lines of a node that has ended are waited for: what it started itself may
-/// still hold its end open.
-const LAST_LINES: Duration = Duration::from_secs(1);
-/// How every command begins the line that says why it failed.
-const FAILURE: &str = "ringfort: ";
+/// How long to wait for the last lines of a node that has ended. Its child processes may still hold
+/// the pipe open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Every command begins its error message with this prefix.
+const FAILURE_PREFIX: &str = "ringfort: ";
 
-/// Takes what a node prints for as long as it runs.
-pub(super) struct Log {
+/// Copies a node's standard error to its log file for as long as the node runs.
+pub(super) struct NodeLog {
     relay: JoinHandle<()>,
-    why: watch::Receiver<Option<String>>,
+    last_failure: watch::Receiver<Option<String>>,
 }
 
-impl Log {
-    /// Begins; lines also go to the terminal where they are to be shown under this name.
-    pub(super) fn keep(
+impl NodeLog {
+    /// Starts copying. With a `terminal_prefix`, each line also goes to the terminal after it.
+    pub(super) fn spawn(
         path: &Path,
-        printed: ChildStderr,
-        show_as: Option<String>,
+        stderr: ChildStderr,
+        terminal_prefix: Option<String>,
     ) -> io::Result<Self> {
-        let mut file = Bounded::open(path, DEV_LOG_BYTES_MAX)?;
-        let (told, why) = watch::channel(None);
+        let mut file = RotatingFile::open(path, DEV_LOG_BYTES_MAX)?;
+        let (failure_sender, last_failure) = watch::channel(None);
         let relay = worker::spawn("dev-log", async move {
-            let mut printed = BufReader::new(printed);
+            let mut stderr = BufReader::new(stderr);
             let mut line = Vec::new();
-            while matches!(printed.read_until(b'\n', &mut line).await, Ok(1..)) {
+            while matches!(stderr.read_until(b'\n', &mut line).await, Ok(1..)) {
                 // A full disk must not stop the node: the line is left out.
                 let _full = file.write(&line);
+
                 let text = String::from_utf8_lossy(&line);
                 let text = text.trim_end();
-                if let Some(name) = &show_as {
+                if let Some(name) = &terminal_prefix {
                     output::note(format_args!("{name} {text}"));
                 }
-                if let Some(failure) = text.strip_prefix(FAILURE) {
-                    told.send_replace(Some(failure.to_owned()));
+                if let Some(failure) = text.strip_prefix(FAILURE_PREFIX) {
+                    failure_sender.send_replace(Some(failure.to_owned()));
                 }
                 line.clear();
             }
         });
-        Ok(Self { relay, why })
+
+        Ok(Self {
+            relay,
+            last_failure,
+        })
     }
 
-    /// The last failure that the machine told of.
-    pub(super) fn why(&self) -> Option<String> {
-        self.why.borrow().clone()
+    /// Returns the last error message that the node printed.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        self.last_failure.borrow().clone()
     }
 
-    /// Waits for the last lines of a machine that has ended.
-    pub(super) async fn end(&mut self) {
+    /// Waits for the last lines of a node that has ended.
+    pub(super) async fn drain(&mut self) {
         if !self.relay.is_finished() {
-            let _held_open = tokio::time::timeout(LAST_LINES, &mut self.relay).await;
+            let _held_open = tokio::time::timeout(DRAIN_TIMEOUT, &mut self.relay).await;
         }
     }
 }
 
-/// A file of lines, and the one before it.
-struct Bounded {
+/// A file of lines that is renamed and started anew when it is full.
+struct RotatingFile {
     path: PathBuf,
     file: File,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl Bounded {
+impl RotatingFile {
     fn open(path: &Path, bytes_max: u64) -> io::Result<Self> {
         let file = File::options()
             .create(true)
@@ -101,31 +105,32 @@ impl Bounded {
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.bytes_max {
-            fs::rename(&self.path, older(&self.path))?;
+            fs::rename(&self.path, rotated_path(&self.path))?;
             *self = Self::open(&self.path, self.bytes_max)?;
         }
+
         self.bytes += line.len() as u64;
         self.file.write_all(line)
     }
 }
 
-/// `n1.log` was `n1.log.1` when it is full.
-fn older(path: &Path) -> PathBuf {
-    let mut older = path.as_os_str().to_owned();
-    older.push(".1");
-    older.into()
+/// Returns the path that a full file gets: `n1.log` becomes `n1.log.1`.
+fn rotated_path(path: &Path) -> PathBuf {
+    let mut rotated = path.as_os_str().to_owned();
+    rotated.push(".1");
+    rotated.into()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Bounded;
+    use super::RotatingFile;
 
     #[test]
     fn two_files_keep_the_newest_lines_and_no_more_than_their_bound() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n1.log");
         for start in 0..2 {
-            let mut file = Bounded::open(&path, 100).unwrap();
+            let mut file = RotatingFile::open(&path, 100).unwrap();
             (0..50).for_each(|line| {
                 file.write(format!("{start} line {line:02}\n").as_bytes())
                     .unwrap()

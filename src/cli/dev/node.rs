@@ -11,8 +11,8 @@ use hyper::Method;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
-use super::log::Log;
-use super::{DevArguments, NODES_MOST};
+use super::log::NodeLog;
+use super::{DevArguments, NODES_MAX};
 use crate::client::{Client, Target};
 use crate::output::{self, Done, Failure};
 use ringfort_api::cluster::Members;
@@ -27,34 +27,35 @@ use ringfort_store::data_dir;
 
 /// A node must be ready within this time; a large journal may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two questions whether it is.
-const READY_POLL: Duration = Duration::from_millis(10);
+/// The pause between two checks of a node's readiness.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Setting this to 0 turns the default backups off. Unlike `backup_dir = "off"`, it still lets a
 /// developer try out `backup_dir`.
-const BACKUP_SPACE: &str = "RINGFORT_BACKUP_SPACE";
+const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
-/// One of the nodes.
+/// One node of the dev cluster, with its process once it is started.
 pub(super) struct DevNode {
     pub(super) number: u8,
     pub(super) data: PathBuf,
     pub(super) url: String,
     pub(super) http: u16,
-    peers: u16,
+    peer_port: u16,
     /// The preferred port of the app's pages.
     pub(super) web: u16,
-    /// Replaces the environment of this command.
+    /// If set, the node gets this environment instead of inheriting that of this command.
     environment: Option<Vec<(&'static str, OsString)>>,
     pub(super) child: Option<Child>,
-    pub(super) log: Option<Log>,
+    pub(super) log: Option<NodeLog>,
 }
 
 impl DevNode {
-    pub(super) fn of(arguments: &DevArguments, number: u8) -> Self {
+    pub(super) fn new(arguments: &DevArguments, number: u8) -> Self {
         let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
-        // Behind all that there could be: with more nodes none of them moves.
+        // Each kind of port has a range for `NODES_MAX` nodes, so adding nodes moves no port.
         let http = port(number - 1);
-        let peers = port(NODES_MOST + number - 1);
-        let web = port(2 * NODES_MOST + number - 1);
+        let peer_port = port(NODES_MAX + number - 1);
+        let web = port(2 * NODES_MAX + number - 1);
+
         let data = arguments.data.join(format!("n{number}"));
         let url = format!("http://127.0.0.1:{http}");
         Self {
@@ -62,7 +63,7 @@ impl DevNode {
             data,
             url,
             http,
-            peers,
+            peer_port,
             web,
             environment: None,
             child: None,
@@ -77,7 +78,7 @@ impl DevNode {
             data,
             url,
             http: 0,
-            peers: 0,
+            peer_port: 0,
             web: 0,
             environment: Some(environment),
             child: None,
@@ -89,11 +90,12 @@ impl DevNode {
         format!("n{}", self.number)
     }
 
-    /// `ringfort run --data` alone brings it back where it was.
-    pub(super) fn remember(&self) -> io::Result<()> {
-        let Self { url, peers, .. } = self;
+    /// Writes the node's addresses to its configuration file, so that a plain `ringfort run --data`
+    /// restarts it on the same ports.
+    pub(super) fn save_addresses(&self) -> io::Result<()> {
+        let Self { url, peer_port, .. } = self;
         let text = format!(
-            "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n"
+            "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peer_port}\"\n"
         );
 
         // The node has already opened this port, and `WebPort` must not take it for another
@@ -107,14 +109,14 @@ impl DevNode {
         data_dir::write_whole(&file, (text + &web_port.unwrap_or_default()).as_bytes())
     }
 
-    /// As [`Self::remember`] has written it.
+    /// Returns the URL that [`Self::save_addresses`] wrote.
     pub(super) fn last_url(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.data.join(config::FILE)).ok()?;
         text.lines()
             .find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
     }
 
-    pub(super) fn local(&self) -> Client {
+    pub(super) fn control_client(&self) -> Client {
         Client::new(Target::Socket(config::control_socket_of(&self.data)), None)
     }
 
@@ -126,11 +128,11 @@ impl DevNode {
         !self.data.join("identity").join("node.json").exists()
     }
 
-    /// The machine leads its own process group and dies with us.
+    /// Starts the node's process. It leads its own process group, and dies with this process.
     pub(super) fn start(&mut self, join: Option<&Path>, verbose: bool) -> io::Result<()> {
         let name = self.name();
-        let peer_listen = format!("127.0.0.1:{}", self.peers);
-        let words = [
+        let peer_listen = format!("127.0.0.1:{}", self.peer_port);
+        let run_arguments = [
             "run",
             "--name",
             &name,
@@ -140,42 +142,43 @@ impl DevNode {
             &peer_listen,
             "--data",
         ];
-        let mut words: Vec<OsString> = words.map(OsString::from).to_vec();
-        words.push((&self.data).into());
+        let mut run_arguments: Vec<OsString> = run_arguments.map(OsString::from).to_vec();
+        run_arguments.push((&self.data).into());
         if let Some(token) = join {
-            let mut at = OsString::from("@");
-            at.push(token);
-            words.extend(["--join".into(), at]);
+            let mut token_argument = OsString::from("@");
+            token_argument.push(token);
+            run_arguments.extend(["--join".into(), token_argument]);
         }
 
         let mut command = Command::new(program::own()?);
         if let Some(environment) = &self.environment {
             command.env_clear().envs(environment.iter().cloned());
         }
-        if self.environment.is_some() || std::env::var_os(BACKUP_SPACE).is_none() {
-            command.env(BACKUP_SPACE, "0");
+        if self.environment.is_some() || std::env::var_os(BACKUP_SPACE_VARIABLE).is_none() {
+            command.env(BACKUP_SPACE_VARIABLE, "0");
         }
         let mut child = command
-            .args(words)
+            .args(run_arguments)
             .env(supervisor::DIE_WITH, std::process::id().to_string())
             .process_group(0)
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
+
         let log = child
             .stderr
             .take()
-            .map(|printed| Log::keep(&self.log_path(), printed, verbose.then_some(name)));
+            .map(|stderr| NodeLog::spawn(&self.log_path(), stderr, verbose.then_some(name)));
         (self.child, self.log) = (Some(child), log.transpose()?);
         Ok(())
     }
 
-    /// `DIR/n1.log`
+    /// Returns a path such as `DIR/n1.log`.
     pub(super) fn log_path(&self) -> PathBuf {
         self.data.with_extension("log")
     }
 
-    /// Returns when the process has ended; never where there is none.
+    /// Waits until the process has ended. Never returns if none was started.
     pub(super) async fn ended(&mut self) -> Option<ExitStatus> {
         match &mut self.child {
             Some(child) => child.wait().await.ok(),
@@ -183,72 +186,77 @@ impl DevNode {
         }
     }
 
-    /// Why it does not come up, where it has ended or takes too long.
-    async fn no_start(&mut self, exit: Exit, how: &str) -> Failure {
-        let why = match &mut self.log {
+    /// Explains why the node ended or timed out during its start.
+    async fn startup_failure(&mut self, exit: Exit, status_text: &str) -> Failure {
+        let reason = match &mut self.log {
             Some(log) => {
-                log.end().await;
-                log.why()
+                log.drain().await;
+                log.last_failure()
             }
             None => None,
         };
+
         let name = self.name();
         let log = self.log_path();
-        let why = why.map_or_else(|| format!("it {how}"), |why| format!("{why} (it {how})"));
+        let reason = reason.map_or_else(
+            || format!("it {status_text}"),
+            |reason| format!("{reason} (it {status_text})"),
+        );
         Failure::new(
             exit,
             format!(
-                "{name} did not come up: {why}; its log is {}",
+                "{name} did not come up: {reason}; its log is {}",
                 log.display()
             ),
         )
     }
 
-    /// That it ended after it had served.
-    pub(super) fn is_over(&self, called: &str, status: Option<ExitStatus>) -> String {
-        let how = how(status);
+    /// Describes the end of a node that had been serving.
+    pub(super) fn describe_end(&self, subject: &str, status: Option<ExitStatus>) -> String {
+        let status_text = describe_status(status);
         let data = self.data.display();
         let log = self.log_path();
-        let again = format!("`ringfort run --data {data}` starts it again");
+        let restart_advice = format!("`ringfort run --data {data}` starts it again");
         format!(
-            "{called} {how}; what it confirmed is on disk; {again}; its log is {}",
+            "{subject} {status_text}; what it confirmed is on disk; {restart_advice}; its log is {}",
             log.display()
         )
     }
 }
 
-/// Waits until a node serves, and says so.
-pub(super) async fn serving(node: &mut DevNode) -> Done {
-    started(node).await?;
+/// Waits until a node serves, and prints its URL.
+pub(super) async fn wait_until_serving(node: &mut DevNode) -> Done {
+    wait_until_started(node).await?;
     output::note(format_args!("  {} serves at {}", node.name(), node.url));
     Ok(())
 }
 
-pub(super) async fn started(node: &mut DevNode) -> Done {
-    let local = node.local();
+pub(super) async fn wait_until_started(node: &mut DevNode) -> Done {
+    let control_client = node.control_client();
     let pid = node.pid();
-    let trouble = tokio::select! {
-        ready = wait_until_ready(&local, pid) => ready.err().map(|Failure { exit, message, .. }| {
+    let failure = tokio::select! {
+        ready = wait_until_ready(&control_client, pid) => ready.err().map(|Failure { exit, message, .. }| {
             let waited = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
             (exit, if exit == Exit::Denied { message.clone() } else { waited() })
         }),
-        status = node.ended() => Some((exit_of(status), how(status))),
+        status = node.ended() => Some((exit_from_status(status), describe_status(status))),
     };
-    if let Some((exit, how)) = trouble {
-        return Err(node.no_start(exit, &how).await);
+
+    if let Some((exit, status_text)) = failure {
+        return Err(node.startup_failure(exit, &status_text).await);
     }
     Ok(())
 }
 
-/// Waits until every node sees every other, and all of them own data and have it.
-pub(super) async fn settled(nodes: &[DevNode]) -> Done {
+/// Waits until all nodes see each other, and hold the data that they own.
+pub(super) async fn wait_until_settled(nodes: &[DevNode]) -> Done {
     let deadline = time::mono() + READY_TIMEOUT;
     for node in nodes {
         loop {
             match is_settled(node, nodes.len()).await {
                 Ok(true) => break,
                 Ok(false) | Err(_) if time::mono() < deadline => {
-                    tokio::time::sleep(READY_POLL).await
+                    tokio::time::sleep(READY_POLL_INTERVAL).await
                 }
                 Ok(false) => {
                     let name = node.name();
@@ -267,29 +275,30 @@ pub(super) async fn settled(nodes: &[DevNode]) -> Done {
 }
 
 async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
-    let local = node.local();
-    let up = local
+    let control_client = node.control_client();
+    let up = control_client
         .get::<Members>("/v1/members")
         .await?
         .members
         .iter()
         .filter(|it| it.state == "up")
         .count();
-    let Status { ring, .. } = local.get("/v1/status").await?;
+    let Status { ring, .. } = control_client.get("/v1/status").await?;
+
     // A second node owns nothing until there is a third.
-    let wanted = if count == 2 { 1 } else { count };
-    Ok(up >= count && ring.nodes.len() >= wanted && ring.moving == 0 && ring.behind == 0)
+    let expected_owners = if count == 2 { 1 } else { count };
+    Ok(up >= count && ring.nodes.len() >= expected_owners && ring.moving == 0 && ring.behind == 0)
 }
 
-pub(super) fn exit_of(status: Option<ExitStatus>) -> Exit {
+pub(super) fn exit_from_status(status: Option<ExitStatus>) -> Exit {
     status
         .and_then(|status| status.code())
         .and_then(Exit::from_code)
         .unwrap_or(Exit::Internal)
 }
 
-/// How a process ended, behind its name.
-fn how(status: Option<ExitStatus>) -> String {
+/// Describes how a process ended, as a phrase to follow its name.
+fn describe_status(status: Option<ExitStatus>) -> String {
     match status {
         Some(status) if status.signal().is_some() => format!("was killed ({status})"),
         Some(status) => format!("ended ({status})"),
@@ -297,51 +306,54 @@ fn how(status: Option<ExitStatus>) -> String {
     }
 }
 
-/// Stops a node that still runs; false where it did not end in order.
+/// Stops a node if it still runs. Returns false if it then exits with a failure.
 pub(super) async fn stop(node: &mut Child) -> bool {
     let pid = node
         .id()
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     let Some(pid) = pid else { return true };
-    // It may have ended in this instant; then there is nothing to stop.
+
+    // The node may have just ended, and then there is nothing to stop.
     let _ended = rustix::process::kill_process(pid, Signal::TERM);
     node.wait().await.is_ok_and(|status| status.success())
 }
 
-async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
+async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     let deadline = time::mono() + READY_TIMEOUT;
     loop {
-        match ready(local, pid).await {
-            Err(not_yet) if not_yet.exit != Exit::Denied && time::mono() < deadline => {
-                tokio::time::sleep(READY_POLL).await
+        match check_ready(control_client, pid).await {
+            Err(failure) if failure.exit != Exit::Denied && time::mono() < deadline => {
+                tokio::time::sleep(READY_POLL_INTERVAL).await
             }
             other => return other,
         }
     }
 }
 
-/// Whether the node that answers is ready, and the one that we started: another one on the same
-/// data answers too.
-async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    local
+/// Checks that the responding node is ready, and is the one that this command started. Another node
+/// on the same data directory would respond too.
+async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
+    control_client
         .send(Method::GET, "/readyz", &[], full_body(""))
         .await?
         .bytes()
         .await?;
-    let status: Status = local.get("/v1/status").await?;
+    let status: Status = control_client.get("/v1/status").await?;
     let worker = i32::try_from(status.worker_pid).ok();
+
     if status
         .alarms
         .iter()
         .any(|alarm| alarm.code == Code::Removed.name())
     {
-        let what_to_do = "start fewer nodes (`--nodes`), or remove its directory, and a new one joins in its place";
+        let advice = "start fewer nodes (`--nodes`), or remove its directory, and a new one joins in its place";
         return Err(Failure::new(
             Exit::Denied,
-            format!("it was removed from the cluster; {what_to_do}"),
+            format!("it was removed from the cluster; {advice}"),
         ));
     }
+
     let group = worker
         .and_then(Pid::from_raw)
         .and_then(|worker| rustix::process::getpgid(Some(worker)).ok());

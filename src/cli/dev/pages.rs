@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use hyper::Method;
 
 use super::node::DevNode;
-use super::patiently;
+use super::with_retries;
 use crate::client::Client;
 use crate::output::Failure;
 use ringfort_apps::view::AppStatus;
@@ -21,15 +21,15 @@ pub(super) struct WebPort {
 }
 
 impl WebPort {
-    pub(super) fn of(node: &DevNode) -> Self {
+    pub(super) fn new(node: &DevNode) -> Self {
         Self {
-            node: node.local(),
+            node: node.control_client(),
             config_file: node.data.join(ringfort_config::FILE),
             preferred: node.web,
         }
     }
 
-    /// Returns the URL of the pages.
+    /// Configures and opens the port, and returns the URL of the pages.
     pub(super) async fn open(&self) -> Result<String, Failure> {
         let failed = |error| Failure::io(self.config_file.display(), &error);
         let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
@@ -38,23 +38,23 @@ impl WebPort {
         // loaded the app.
         let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok()
-            || (is_configured && patiently(|| url(&self.node)).await.is_ok());
+            || (is_configured && with_retries(|| url(&self.node)).await.is_ok());
         let port = if is_usable {
             self.preferred.to_string()
         } else {
             "any".to_owned()
         };
 
-        let others =
+        let other_lines =
             Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
         data_dir::write_whole(
             &self.config_file,
-            format!("{others}\nweb_port = \"{port}\"\n").as_bytes(),
+            format!("{other_lines}\nweb_port = \"{port}\"\n").as_bytes(),
         )
         .map_err(failed)?;
 
-        patiently(|| self.node.ask(Method::POST, "/v1/config/reload")).await?;
-        patiently(|| url(&self.node)).await
+        with_retries(|| self.node.request(Method::POST, "/v1/config/reload")).await?;
+        with_retries(|| url(&self.node)).await
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use super::node::{self, DevNode};
-use super::{app, pages, patiently};
+use super::{app, pages, with_retries};
 use crate::client::{Client, Target, escape};
 use crate::output::{Done, Failure, read};
 use ringfort_api::admin::CreatedSignInLink;
@@ -28,14 +28,14 @@ pub(crate) struct TemporaryNode {
     pub(crate) owner: Client,
     target: Target,
     factory: Factory,
-    _process: Process,
+    _process: KillOnDrop,
     dir: TempDir,
 }
 
-struct Process(DevNode);
+struct KillOnDrop(DevNode);
 
-impl Drop for Process {
-    /// An orderly stop would wait for jobs.
+impl Drop for KillOnDrop {
+    /// Kills the node's process group, because an orderly stop would wait for jobs.
     fn drop(&mut self) {
         if let Some(leader) = self
             .0
@@ -48,7 +48,7 @@ impl Drop for Process {
 }
 
 impl TemporaryNode {
-    /// Sources may import the files in `source`.
+    /// Starts a node and deploys the package. The app's sources may import the files in `source`.
     pub(crate) async fn start(source: &Path, package: &Package) -> Result<Self, Failure> {
         let failed = |error| Failure::io("the temporary node", &error);
         let dir = TempDir::with_prefix("ringfort-test-").map_err(failed)?;
@@ -63,14 +63,14 @@ impl TemporaryNode {
             ),
         ];
 
-        let mut process = Process(DevNode::on_free_ports(dir.path().join("n1"), environment));
+        let mut process = KillOnDrop(DevNode::on_free_ports(dir.path().join("n1"), environment));
         process.0.start(None, false).map_err(failed)?;
-        node::started(&mut process.0).await?;
-        let owner = process.0.local();
+        node::wait_until_started(&mut process.0).await?;
+        let owner = process.0.control_client();
         let Status { addresses, .. } = owner.get("/v1/status").await?;
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
-        patiently(|| {
+        with_retries(|| {
             crate::app::send_package(
                 &owner,
                 Method::PUT,
@@ -79,11 +79,13 @@ impl TemporaryNode {
             )
         })
         .await?;
+
         let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
         for fleet in package.manifest.fleets.keys() {
             app::add_key(&owner, fleet, &factory).await?;
         }
         app::generate_missing_secrets(&owner).await?;
+
         Ok(Self {
             owner,
             target,
@@ -102,11 +104,11 @@ impl TemporaryNode {
         let token = self
             .factory
             .token_with_claims(fleet, id, None, claims)
-            .map_err(|why| Failure::new(Exit::BadData, why))?;
+            .map_err(|reason| Failure::new(Exit::BadData, reason))?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
 
-    /// A client of the web port.
+    /// Returns a client for the web port.
     pub(crate) async fn browser(&self) -> Result<Client, Failure> {
         Ok(Client::new(
             Target::parse(&pages::url(&self.owner).await?)?,
@@ -117,7 +119,7 @@ impl TemporaryNode {
     /// Creates or changes a user, and returns the cookie of a new session.
     pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
         self.owner
-            .tell(
+            .request_with_body(
                 Method::PUT,
                 &format!("/v1/users/{}", escape(name.as_bytes())),
                 rights,
@@ -125,7 +127,7 @@ impl TemporaryNode {
             .await?;
         let link = self
             .owner
-            .tell(Method::POST, "/v1/sign-in-links", &json!({ "user": name }))
+            .request_with_body(Method::POST, "/v1/sign-in-links", &json!({ "user": name }))
             .await?;
 
         let path = read::<CreatedSignInLink>(&link)?.path;
@@ -140,7 +142,7 @@ impl TemporaryNode {
             .ok_or_else(|| Failure::new(Exit::Internal, "the sign-in has set no cookie"))
     }
 
-    /// Takes effect when the node next reads its drill file.
+    /// Moves the node's clock ahead. It takes effect when the node next reads its drill file.
     pub(crate) fn set_clock_ahead(&self, seconds: u64) -> Done {
         data_dir::write_whole(
             &self.dir.path().join(DRILL_FILE),

@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Answer, Client};
+use crate::client::{Client, NodeResponse};
 use crate::output::{self, Done, Failure};
 use crate::transfer::Progress;
 use ringfort_base::checksum::Running;
@@ -18,7 +18,7 @@ use ringfort_base::user_file::{self, Output};
 use ringfort_base::{codec, time, units};
 use ringfort_net::client::full_body;
 
-/// A connection that is silent for this long is opened again.
+/// A connection that delivers nothing for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The command gives up after this long without a new byte. A restart of the node takes less.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -92,6 +92,7 @@ impl<'d> Download<'d> {
             digest.add(chunk);
             written += chunk.len() as u64;
         })?;
+
         let progress = Progress::new(None, "downloading", false);
         Ok(Self {
             file,
@@ -118,9 +119,9 @@ impl<'d> Download<'d> {
 
             // Retry an unreachable node only if it has responded before, so that a wrong address
             // fails at once.
-            if !(failure.exit == Exit::TryAgain
-                || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some()))
-            {
+            let is_retryable = failure.exit == Exit::TryAgain
+                || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some());
+            if !is_retryable {
                 return Err(failure);
             }
             if self.last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
@@ -129,6 +130,7 @@ impl<'d> Download<'d> {
                     .push_str("; run the same command again to resume");
                 return Err(failure);
             }
+
             self.progress
                 .bar
                 .suspend(|| output::note(format_args!("{}; trying again", failure.message)));
@@ -154,6 +156,7 @@ impl<'d> Download<'d> {
         )
         .await
         .map_err(stall_failure)??;
+
         let status = response.head.status;
         if status == StatusCode::BAD_GATEWAY {
             return Err(Failure::new(
@@ -183,6 +186,7 @@ impl<'d> Download<'d> {
         self.expected_sha256 = Some(etag_sha256.ok_or_else(|| {
             Failure::new(Exit::BadData, "the response has no SHA-256 as its ETag")
         })?);
+
         if status == StatusCode::OK && self.written > 0 {
             self.restart()?;
         }
@@ -193,7 +197,7 @@ impl<'d> Download<'d> {
         }
     }
 
-    async fn receive(&mut self, mut response: Answer) -> Done {
+    async fn receive(&mut self, mut response: NodeResponse) -> Done {
         let remaining: u64 = response
             .header("content-length")
             .and_then(|length| length.parse().ok())
@@ -209,7 +213,7 @@ impl<'d> Download<'d> {
             exit: Exit::Unavailable,
             ..failure
         };
-        while let Some(chunk) = timeout(STALL_TIMEOUT, response.piece())
+        while let Some(chunk) = timeout(STALL_TIMEOUT, response.read_chunk())
             .await
             .map_err(stall_failure)?
             .map_err(as_retryable)?
@@ -221,6 +225,7 @@ impl<'d> Download<'d> {
                 self.destination.write_all(&chunk)
             };
             written.map_err(|error| Failure::io(self.file.display(), &error))?;
+
             self.digest.add(&chunk);
             self.written += chunk.len() as u64;
             self.progress.sent(chunk.len());
@@ -230,22 +235,22 @@ impl<'d> Download<'d> {
     }
 
     fn restart(&mut self) -> Done {
-        let why = "the bytes so far are not those of the current version";
+        let reason = "the bytes so far are not those of the current version";
         self.restarts += 1;
-        if !self
+        let is_cleared = self
             .destination
             .clear()
-            .map_err(|error| Failure::io(self.file.display(), &error))?
-            || self.restarts > RESTARTS_MAX
-        {
+            .map_err(|error| Failure::io(self.file.display(), &error))?;
+        if !is_cleared || self.restarts > RESTARTS_MAX {
             return Err(Failure::new(
                 Exit::BadData,
-                format!("{why}; the download is not usable; run the command again"),
+                format!("{reason}; the download is not usable; run the command again"),
             ));
         }
+
         self.progress
             .bar
-            .suspend(|| output::note(format_args!("{why}; beginning again")));
+            .suspend(|| output::note(format_args!("{reason}; beginning again")));
         self.written = 0;
         self.digest = Running::default();
         Ok(())

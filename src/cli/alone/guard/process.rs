@@ -13,33 +13,45 @@ use rustix::process::{Pid, Signal};
 use tokio::signal::unix;
 use tokio::time::sleep;
 
-use crate::alone::guard::{Channel, Event, GUARD, Order, ROLE, copy};
+use crate::alone::guard::{
+    Channel, GUARD_ROLE, GuardEvent, GuardRequest, ROLE_VARIABLE, command_for_role,
+};
 use crate::alone::{AloneArguments, Signals, descendants};
 use crate::output;
 use ringfort_base::limits::TASK_POLL;
 use ringfort_base::time::BootTime;
 use ringfort_diagnostics::supervisor;
 
-/// Does the work of a copy and returns its exit status; none in the process that the user started.
+/// Runs the role that the environment gives this process, and returns its exit status. Returns
+/// `None` in the process that the user started.
 pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
-    let Ok(role) = std::env::var(ROLE) else {
+    let Ok(role) = std::env::var(ROLE_VARIABLE) else {
         return Ok(None);
     };
-    if role == GUARD {
-        let guarded = guard(&arguments.name).await;
+
+    if role == GUARD_ROLE {
+        let result = run_guard(&arguments.name).await;
         if let Err(error) = descendants::kill_all().await {
             output::error(format_args!("a part of the command may still run: {error}"));
             rustix::process::kill_process_group(rustix::process::getpid(), Signal::KILL)?;
         }
-        return guarded.map(|()| Some(0));
+        return result.map(|()| Some(0));
     }
+
     let has_parent = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
-    let Some((program, rest)) = arguments.command.split_first().filter(|_| has_parent) else {
+    if !has_parent {
+        return Ok(Some(0));
+    }
+    let Some((program, program_arguments)) = arguments.command.split_first() else {
         return Ok(Some(0));
     };
-    let error = Command::new(program).args(rest).env_remove(ROLE).exec();
+
+    let error = Command::new(program)
+        .args(program_arguments)
+        .env_remove(ROLE_VARIABLE)
+        .exec();
     output::error(format_args!("{}: {error}", program.display()));
-    // The statuses that a shell uses.
+    // A shell uses the same exit statuses.
     Ok(Some(if error.kind() == io::ErrorKind::NotFound {
         127
     } else {
@@ -47,15 +59,17 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
     }))
 }
 
-/// Starts the command when `alone` says so. Returns when the lease is over or `alone` is gone.
-async fn guard(name: &str) -> io::Result<()> {
+/// Starts the command when `alone` requests it. Returns when the lease is over or `alone` is gone.
+async fn run_guard(name: &str) -> io::Result<()> {
     let _ignored = Signals::listen()?;
     let child_ended = unix::signal(unix::SignalKind::child())?;
     descendants::adopt_orphans()?;
-    let input = receive_input()?;
+
+    let input = receive_stdin()?;
     let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
-    channel.send(&Event::Ready).await?;
-    if let Some(Order::Start {
+    channel.send(&GuardEvent::Ready).await?;
+
+    if let Some(GuardRequest::Start {
         command,
         fence,
         until_ms,
@@ -64,17 +78,17 @@ async fn guard(name: &str) -> io::Result<()> {
         && BootTime::now() < until
     {
         let role = std::process::id().to_string();
-        let child = copy(name, &role)?
+        let child = command_for_role(name, &role)?
             .args(command)
             .env("RINGFORT_FENCE", fence.to_string())
             .stdin(input)
             .spawn()?;
-        watch(channel, child_ended, Pid::from_child(&child), until).await;
+        supervise(channel, child_ended, Pid::from_child(&child), until).await;
     }
     Ok(())
 }
 
-async fn watch(
+async fn supervise(
     mut channel: Channel,
     mut child_ended: unix::Signal,
     command: Pid,
@@ -83,45 +97,52 @@ async fn watch(
     let mut command = Some(command);
     while BootTime::now() < until {
         tokio::select! {
-            order = channel.receive() => match order {
-                Some(Order::Extend { until_ms }) => until = BootTime::from_millis(until_ms),
-                Some(Order::SignalAll(number)) => {
-                    Signal::from_named_raw(number).into_iter().for_each(descendants::signal_all);
+            request = channel.receive() => match request {
+                Some(GuardRequest::Extend { until_ms }) => until = BootTime::from_millis(until_ms),
+                Some(GuardRequest::SignalAll(number)) => {
+                    if let Some(signal) = Signal::from_named_raw(number) {
+                        descendants::signal_all(signal);
+                    }
                 }
-                Some(Order::SignalCommand(number)) => {
+                Some(GuardRequest::SignalCommand(number)) => {
                     let target = command.zip(Signal::from_named_raw(number));
                     let _gone = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
                 }
-                Some(Order::Start { .. }) | None => return,
+                Some(GuardRequest::Start { .. }) | None => return,
             },
             _ = child_ended.recv() => {}
             // Timers stand still while the machine sleeps, and the lease does not.
             () = sleep(TASK_POLL / 2) => {}
         }
+
         for event in reap(&mut command) {
             let _gone = channel.send(&event).await;
         }
     }
 }
 
-/// Forgets the command's id when it has ended, because another process may get it.
-fn reap(command: &mut Option<Pid>) -> Vec<Event> {
+/// Reaps ended children, and returns the events for `alone`. Clears the command's id when it has
+/// ended, because another process may get that id.
+fn reap(command: &mut Option<Pid>) -> Vec<GuardEvent> {
     let mut events = Vec::new();
     let mut has_reaped = false;
     let has_children = descendants::reap(|pid, status| {
         has_reaped = true;
         if command.take_if(|command| *command == pid).is_some() {
-            events.push(Event::CommandEnded {
+            events.push(GuardEvent::CommandEnded {
                 wait_status: status.as_raw(),
             });
         }
     });
-    events.extend((has_reaped && !has_children).then_some(Event::AllEnded));
+
+    if has_reaped && !has_children {
+        events.push(GuardEvent::AllEnded);
+    }
     events
 }
 
-/// The standard input of `alone`, for the command.
-fn receive_input() -> io::Result<Stdio> {
+/// Receives the standard input of `alone`, which the command gets.
+fn receive_stdin() -> io::Result<Stdio> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     rustix::net::recvmsg(
@@ -133,6 +154,7 @@ fn receive_input() -> io::Result<Stdio> {
     let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = control.drain().next() else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
+
     // The kernel stops a background group that reads from the terminal.
     Ok(descriptors
         .find(|input| !input.is_terminal())

@@ -9,13 +9,13 @@ use ringfort_apps::manifest::web::{RESERVED_PREFIX, WebSection, is_handler_path}
 use ringfort_apps::package::{Entries, TOO_LARGE_MESSAGE, UNPACKED_BYTES_MAX, WEB_DIRECTORY};
 use ringfort_base::units;
 
-/// Ends a loop of symbolic links.
+/// Limits the depth of directories, which ends a loop of symbolic links.
 const DEPTH_MAX: usize = 16;
-/// Half of a package.
+/// A file above this size, which is half of a package's limit, gets a warning.
 const LARGE_FILE_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
-struct Walk {
+struct PageCollector {
     entries: Entries,
     bytes: u64,
 }
@@ -34,15 +34,15 @@ pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, String> {
         );
     }
 
-    let mut walk = Walk::default();
-    walk.add_directory(&dir, "")?;
-    if walk.entries.is_empty() {
+    let mut collector = PageCollector::default();
+    collector.add_directory(&dir, "")?;
+    if collector.entries.is_empty() {
         return Err(format!("{web_dir} has no files; build the pages first"));
     }
-    Ok(walk.entries)
+    Ok(collector.entries)
 }
 
-impl Walk {
+impl PageCollector {
     fn add_directory(&mut self, dir: &Path, url_path: &str) -> Result<(), String> {
         if url_path.matches('/').count() > DEPTH_MAX {
             return Err(format!(
@@ -91,15 +91,18 @@ impl Walk {
         }
 
         let content = fs::read(path).map_err(failed)?;
-        let is_key_store = path
-            .extension()
-            .is_some_and(|it| KEY_STORES.iter().any(|kind| it.eq_ignore_ascii_case(kind)));
+        let is_key_store = path.extension().is_some_and(|extension| {
+            KEY_STORE_EXTENSIONS
+                .iter()
+                .any(|kind| extension.eq_ignore_ascii_case(kind))
+        });
         if is_key_store || is_private_key(&content) {
             return Err(format!(
                 "{} has a private key, which browsers could download; move it",
                 path.display()
             ));
         }
+
         self.entries
             .insert(format!("{WEB_DIRECTORY}{url_path}"), content);
         Ok(())
@@ -107,7 +110,7 @@ impl Walk {
 }
 
 /// The extensions of binary files that exist to hold private keys.
-const KEY_STORES: [&str; 4] = ["p12", "pfx", "jks", "p8"];
+const KEY_STORE_EXTENSIONS: [&str; 4] = ["p12", "pfx", "jks", "p8"];
 
 /// Whether a file is a private key in DER: a sequence that spans the file, and begins with the
 /// version 0 or 1.
@@ -158,8 +161,9 @@ fn is_private_key(content: &[u8]) -> bool {
     let has_key = |rest: &str| {
         let near = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
         let before_next_marker = near.split("-----").next().unwrap_or_default();
-        let mut words = before_next_marker.split(|c| !is_base64(c));
-        words.any(|word| word.len() >= KEY_CHARS_MIN && word.contains(|c: char| c.is_ascii_digit()))
+        let mut base64_runs = before_next_marker.split(|c| !is_base64(c));
+        base64_runs
+            .any(|run| run.len() >= KEY_CHARS_MIN && run.contains(|c: char| c.is_ascii_digit()))
     };
 
     // Without the zero bytes, ASCII in UTF-16 reads like UTF-8.
@@ -172,6 +176,7 @@ fn is_private_key(content: &[u8]) -> bool {
             .is_some_and(|label| label.starts_with("END "));
         !is_end && rest.strip_prefix(marker).is_some_and(has_key)
     };
+
     let first_line = text.lines().next().unwrap_or_default().trim();
     first_line.ends_with("PRIVATE KEY-----")
         || is_der_key(content)
@@ -203,17 +208,20 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
         format!("public: \"{entry}\" does not open that directory; write \"{entry}/\"")
     });
 
-    let blocked = BLOCKED_BY_DEFAULT
-        .iter()
-        .filter(|_| web.content_security_policy.is_none())
-        .filter_map(|blocked| {
-            let (path, _) = files()
-                .find(|(path, content)| (blocked.is_in)(path, &String::from_utf8_lossy(content)))?;
-            Some(format!(
-                "browsers block {} {path}; {}",
-                blocked.what, blocked.remedy
-            ))
-        });
+    let blocked_features: &[BlockedFeature] = if web.content_security_policy.is_none() {
+        &BLOCKED_BY_DEFAULT
+    } else {
+        &[]
+    };
+    let blocked = blocked_features.iter().filter_map(|blocked| {
+        let (path, _) = files().find(|(path, content)| {
+            (blocked.is_used_in)(path, &String::from_utf8_lossy(content))
+        })?;
+        Some(format!(
+            "browsers block {} {path}; {}",
+            blocked.description, blocked.remedy
+        ))
+    });
 
     let is_closed_manifest =
         |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
@@ -237,6 +245,7 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
                 units::size(content.len() as u64)
             )
         });
+
     directories
         .chain(blocked)
         .chain(manifest)
@@ -246,40 +255,40 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
 
 /// Something that works under a development server, and not under the default
 /// `Content-Security-Policy`.
-struct Blocked {
-    /// Takes a file's path and text.
-    is_in: fn(&str, &str) -> bool,
-    /// The path follows it.
-    what: &'static str,
+struct BlockedFeature {
+    /// Detects the feature, given a file's path and text.
+    is_used_in: fn(&str, &str) -> bool,
+    /// Names the feature in the warning, where the file's path follows it.
+    description: &'static str,
     remedy: &'static str,
 }
 
-const BLOCKED_BY_DEFAULT: [Blocked; 5] = [
-    Blocked {
-        is_in: |path, html| {
+const BLOCKED_BY_DEFAULT: [BlockedFeature; 5] = [
+    BlockedFeature {
+        is_used_in: |path, html| {
             path.ends_with(".html")
                 && tags(html, "script").any(|tag| !tag.contains("src=") && !tag.contains("json"))
         },
-        what: "the inline script of",
+        description: "the inline script of",
         remedy: "move it into a file, or set `content_security_policy`",
     },
-    Blocked {
-        is_in: |path, html| path.ends_with(".html") && tags(html, "").any(has_event_handler),
-        what: "attributes such as `onload` in",
+    BlockedFeature {
+        is_used_in: |path, html| path.ends_with(".html") && tags(html, "").any(has_event_handler),
+        description: "attributes such as `onload` in",
         remedy: "use addEventListener; in Angular, set `inlineCritical` to false",
     },
-    Blocked {
-        is_in: |path, _| path.ends_with(".wasm"),
-        what: "the WebAssembly of",
+    BlockedFeature {
+        is_used_in: |path, _| path.ends_with(".wasm"),
+        description: "the WebAssembly of",
         remedy: "set `content_security_policy` with 'wasm-unsafe-eval' in script-src",
     },
-    Blocked {
-        is_in: |path, code| is_script(path) && code.contains("Worker(URL.createObjectURL("),
-        what: "the worker from a blob in",
+    BlockedFeature {
+        is_used_in: |path, code| is_script(path) && code.contains("Worker(URL.createObjectURL("),
+        description: "the worker from a blob in",
         remedy: "move it into a file, or set `content_security_policy` with blob: in worker-src",
     },
-    Blocked {
-        is_in: |path, code| {
+    BlockedFeature {
+        is_used_in: |path, code| {
             let mut calls = code
                 .split("fetch(")
                 .skip(1)
@@ -288,7 +297,7 @@ const BLOCKED_BY_DEFAULT: [Blocked; 5] = [
                 && calls
                     .any(|url| url.starts_with("data:") || url.starts_with("URL.createObjectURL("))
         },
-        what: "the fetch of a blob: or data: URL in",
+        description: "the fetch of a blob: or data: URL in",
         remedy: "set `content_security_policy` with these schemes in connect-src",
     },
 ];
@@ -297,7 +306,7 @@ fn is_script(path: &str) -> bool {
     path.ends_with(".js") || path.ends_with(".mjs")
 }
 
-/// The attributes of each start tag whose name begins with `name`.
+/// Returns the attributes of each start tag whose name begins with `name`.
 fn tags<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
     html.split('<')
         .skip(1)

@@ -27,9 +27,9 @@ pub(super) struct Mocks {
     /// The base URL. The first path segment after it names the mocked server.
     pub(super) url: String,
     listener: TcpListener,
-    arrived: mpsc::Sender<Value>,
-    unread: tokio::sync::Mutex<mpsc::Receiver<Value>>,
-    last_id: AtomicU64,
+    request_sender: mpsc::Sender<Value>,
+    request_receiver: tokio::sync::Mutex<mpsc::Receiver<Value>>,
+    next_id: AtomicU64,
     pending: Mutex<BTreeMap<u64, oneshot::Sender<MockResponse>>>,
 }
 
@@ -56,13 +56,13 @@ impl Mocks {
             "http://{}",
             listener.local_addr().map_err(mock_server_failure)?
         );
-        let (arrived, unread) = mpsc::channel(1);
+        let (request_sender, request_receiver) = mpsc::channel(1);
         Ok(Self {
             url,
             listener,
-            arrived,
-            unread: unread.into(),
-            last_id: AtomicU64::new(0),
+            request_sender,
+            request_receiver: request_receiver.into(),
+            next_id: AtomicU64::new(0),
             pending: Mutex::default(),
         })
     }
@@ -89,7 +89,12 @@ impl Mocks {
     }
 
     pub(super) async fn next_request(&self) -> Value {
-        self.unread.lock().await.recv().await.unwrap_or_default()
+        self.request_receiver
+            .lock()
+            .await
+            .recv()
+            .await
+            .unwrap_or_default()
     }
 
     pub(super) fn respond(&self, response: MockResponse) {
@@ -110,19 +115,19 @@ impl Mocks {
         );
         let body = codec::base64(&body.collect().await.ok()?.to_bytes());
 
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let (reply, replied) = oneshot::channel();
-        self.pending.lock().insert(id, reply);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (response_sender, response_receiver) = oneshot::channel();
+        self.pending.lock().insert(id, response_sender);
         let method = head.method.as_str();
         let request = json!({ "id": id, "server": server, "method": method, "path": path, "headers": headers, "body": body });
-        self.arrived.send(request).await.ok()?;
+        self.request_sender.send(request).await.ok()?;
 
         let MockResponse {
             status,
             headers,
             body,
             ..
-        } = replied.await.ok()?;
+        } = response_receiver.await.ok()?;
         let head = headers
             .into_iter()
             .fold(Response::builder().status(status), |head, (name, value)| {

@@ -1,4 +1,4 @@
-//! What one test runs against: its node, its mocks and its clock. Responds to the requests of
+//! The environment of one test: its node, its mocks and its clock. It responds to the requests of
 //! `prelude/testing.js`.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use ringfort_net::client::full_body;
 use ringfort_proto::app::export_of;
 use ringfort_proto::due;
 
-const POLL_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 3660 * 86_400;
 /// The largest allowed value of a task's `late` setting, which limits how long after its due time a
 /// run may start.
@@ -43,8 +43,8 @@ pub(super) struct TestEnvironment {
     sessions: tokio::sync::Mutex<BTreeMap<String, (Value, String)>>,
 }
 
-fn invalid(why: impl ToString) -> Failure {
-    Failure::new(Exit::BadData, why.to_string())
+fn invalid(reason: impl ToString) -> Failure {
+    Failure::new(Exit::BadData, reason.to_string())
 }
 
 fn json_response(status: StatusCode, document: &Value) -> Response<Bytes> {
@@ -60,7 +60,7 @@ impl TestEnvironment {
         for server in app.manifest.server_names() {
             let address = json!({ "url": format!("{}/{server}", mocks.url) });
             node.owner
-                .tell(Method::PUT, &format!("/v1/app/servers/{server}"), &address)
+                .request_with_body(Method::PUT, &format!("/v1/app/servers/{server}"), &address)
                 .await?;
         }
 
@@ -76,7 +76,7 @@ impl TestEnvironment {
             if definition.call.as_deref().and_then(export_of).is_some() {
                 definition.late = Some(TASK_LATENESS_MAX.to_owned());
                 node.owner
-                    .tell(
+                    .request_with_body(
                         Method::PUT,
                         &format!("/v1/tasks/{name}"),
                         &json!(definition),
@@ -84,6 +84,7 @@ impl TestEnvironment {
                     .await?;
             }
         }
+
         Ok(Self {
             node,
             mocks,
@@ -95,9 +96,10 @@ impl TestEnvironment {
 
     pub(super) fn api(self: Arc<Self>) -> Api {
         Arc::new(move |request| {
-            let site = Arc::clone(&self);
+            let environment = Arc::clone(&self);
             Box::pin(async move {
-                site.handle(&request)
+                environment
+                    .handle(&request)
                     .await
                     .unwrap_or_else(|Failure { message, .. }| {
                         json_response(
@@ -193,10 +195,10 @@ impl TestEnvironment {
         let now_ms = WallTime::now().as_millis() + ahead * 1000;
         self.node.set_clock_ahead(ahead)?;
         while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + ahead {
-            sleep(POLL_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
 
-        // They may have expired.
+        // The jump of the clock may have expired the sessions.
         self.sessions.lock().await.clear();
 
         for bucket in self.app.manifest.object_buckets() {
@@ -209,7 +211,7 @@ impl TestEnvironment {
                 match self.node.owner.get::<ListPage>(&path).await {
                     Ok(page) if page.keys.is_empty() && page.next.is_none() => break,
                     Err(failure) if failure.exit != Exit::TryAgain => return Err(failure),
-                    Ok(_) | Err(_) => sleep(POLL_EVERY).await,
+                    Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         }
@@ -255,7 +257,7 @@ async fn forward(
         .await?;
 
     let mut body = Vec::new();
-    while let Some(chunk) = response.piece().await? {
+    while let Some(chunk) = response.read_chunk().await? {
         body.extend_from_slice(&chunk);
 
         // A stream never ends, so a test gets only its beginning.
