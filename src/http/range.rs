@@ -111,7 +111,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn a_range_is_read_as_rfc_9110_says() {
+    fn a_range_is_parsed_according_to_rfc_9110() {
         for (text, size, requested) in [
             ("bytes=0-499", 10_000, Part(0..500)),
             ("Bytes=-500", 10_000, Part(9500..10_000)),

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_does_not_say_what_it_touches_is_closed_to_limited_callers_only() {
+    fn a_route_that_does_not_declare_what_it_touches_is_closed_to_limited_callers_only() {
         assert_eq!(status(&["logs"], Touches::Everything, "/v1/status"), 403);
         assert_eq!(status(&[], Touches::Everything, "/v1/status"), 200);
         assert_eq!(status(&["logs"], Touches::Nothing, "/v1/nodes"), 200);

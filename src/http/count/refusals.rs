@@ -150,7 +150,7 @@ mod tests {
     use ringfort_observe::alarm::rejections::Fault;
 
     #[test]
-    fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {
+    fn a_missing_key_is_no_fault_but_a_missing_bucket_is() {
         assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
         assert_eq!(
             fault_of(StatusCode::NOT_FOUND, "no_such_bucket"),
