@@ -1,4 +1,4 @@
-//! Options for the linker that only the release binary gets.
+//! Sets linker options for the release binary.
 
 fn main() {
     println!("cargo::rerun-if-changed=src/build.rs");

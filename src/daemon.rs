@@ -72,18 +72,18 @@ pub fn main() -> u8 {
     ringfort_runtime::drill::age::begin();
     memory::outlive_file_limit();
 
-    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let raw_arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     if let Some(state) = LauncherState::inherited() {
-        return exit_code(resume_launcher(words, state));
+        return exit_code(resume_launcher(raw_arguments, state));
     }
-    if let [command, archive, keys] = words.as_slice()
+    if let [command, archive, keys] = raw_arguments.as_slice()
         && command == replace::COMMAND
     {
         return exit_code(
             replace::run(Path::new(archive), Path::new(keys)).map(|()| Exit::Ok.code()),
         );
     }
-    launch::takeover::delegate(&words);
+    launch::takeover::delegate(&raw_arguments);
 
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
@@ -318,7 +318,7 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let remedy = |error: &io::Error| {
         let known_remedy = remedies
             .iter()
-            .find(|(of, _)| *of == error.kind())
+            .find(|(kind, _)| *kind == error.kind())
             .map(|(_, remedy)| (*remedy).to_owned());
         known_remedy.or_else(|| file_size::behind(error, file_size::limit()))
     };
@@ -372,7 +372,7 @@ async fn open_node(
 ) -> Result<Option<OpenNode>, Failure> {
     let is_torn = data_dir::is_torn_copy(&options.data);
     let is_joining = match identity::read(&options.data.join("identity")) {
-        Ok(Some(known)) => known.joined && !known.born,
+        Ok(Some(stored)) => stored.joined && !stored.born,
         // Opening reports the error.
         Ok(None) | Err(_) => options.join.is_some(),
     };
@@ -435,8 +435,8 @@ async fn serve(
     let Some(OpenNode {
         node,
         dir,
-        way,
-        declaration: said,
+        way: transport,
+        declaration,
     }) = open_node(options, &mut signals.stop).await?
     else {
         return Ok(Exit::Ok);
@@ -445,10 +445,10 @@ async fn serve(
     let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
 
-    let peers = way.peers.clone();
+    let peers = transport.peers.clone();
     let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
         // Clients are refused meanwhile, and so try another machine.
-        let membership_task = join_cluster(&node, way, said);
+        let membership_task = join_cluster(&node, transport, declaration);
         let ended = tokio::select! {
             raised = ringfort_node::migrate::raise_level(&node) => {
                 raised.err().map(|older| Err(Failure::new(Exit::Unavailable, older.to_string())))
@@ -466,7 +466,7 @@ async fn serve(
     } else {
         (
             listen(run_args, config, logs, &node).await?,
-            join_cluster(&node, way, said),
+            join_cluster(&node, transport, declaration),
         )
     };
 
@@ -499,7 +499,7 @@ async fn serve(
 
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
-        () = node.updates.switches_release() => Exit::Switched,
+        () = node.updates.wait_for_switch() => Exit::Switched,
     };
 
     node.tasks.finish_calls().await;
@@ -525,11 +525,15 @@ async fn serve(
     Ok(exit)
 }
 
-/// Starts gossip, and what else this node needs to take part in the control group.
-fn join_cluster(node: &Node, way: GossipTransport, said: Declaration) -> JoinHandle<()> {
+/// Starts gossip and the other tasks that this node needs to take part in the control group.
+fn join_cluster(
+    node: &Node,
+    transport: GossipTransport,
+    declaration: Declaration,
+) -> JoinHandle<()> {
     background::keep_membership(node);
-    let membership_task = worker::vital("members", node.membership.clone().run(way));
-    worker::vital("said", node.membership.clone().announce(said));
+    let membership_task = worker::vital("members", node.membership.clone().run(transport));
+    worker::vital("said", node.membership.clone().announce(declaration));
     membership_task
 }
 

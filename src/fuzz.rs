@@ -1,6 +1,6 @@
-//! What reads bytes from outside or from disk, as functions of bytes alone: for the fuzzers in
-//! `tests/fuzz` and for the replay of their seeds in `tests/it/system/corpus.rs`. Each panics where
-//! something does not hold.
+//! The fuzz targets: every parser of bytes from the network or from disk, as a function of bytes
+//! alone. The fuzzers in `tests/fuzz` call them, and `tests/it/system/corpus.rs` replays their
+//! seeds. Each target panics if an invariant is violated.
 
 pub mod apps;
 
@@ -50,7 +50,7 @@ use ringfort_transfer::import::rows::Format;
 /// A function under test.
 pub type Target = fn(&[u8]);
 
-/// All of them by name: the name of the fuzzer and of its directory of seeds.
+/// All targets, by the name of their fuzzer and of its directory of seeds.
 pub const TARGETS: [(&str, Target); 21] = [
     ("answers", apps::answers),
     ("search", apps::search),
@@ -75,18 +75,20 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("simple_request", simple_request),
 ];
 
-/// Records, objects and contexts. A body that decodes encodes to something that decodes to the
-/// same.
+/// Decodes the bytes as records, objects, contexts and join tokens. A decoded object or token must
+/// survive a round trip.
 pub fn codecs(bytes: &[u8]) {
     let _row = ringfort_proto::files::Row::decode(bytes);
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
+
     let Ok(key) = Key::new(b"EDDF".to_vec()) else {
         return;
     };
     let index_key = IndexKey::new(BucketId(1), &key);
     let _unsealed = Object::decode(&index_key, bytes);
-    // With the checksum that it would have, so that the content is reached.
+
+    // Append the valid checksum, so that the decoder reaches the content.
     let crc = checksum::crc32c(&[index_key.as_bytes(), bytes]).to_le_bytes();
     if let Ok(object) = Object::decode(&index_key, &[bytes, &crc].concat()) {
         assert_eq!(
@@ -95,6 +97,7 @@ pub fn codecs(bytes: &[u8]) {
         );
         let _seen = (object.etag(0), object.live(u64::MAX).count());
     }
+
     let secret = Redacted::new(HmacKey::new(&[7; 32]));
     let text = String::from_utf8_lossy(bytes);
     assert!(
@@ -106,7 +109,7 @@ pub fn codecs(bytes: &[u8]) {
     }
 }
 
-/// A configuration file.
+/// Parses the bytes as a configuration file.
 pub fn config(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Err(error) = Config::from_text(text)
@@ -115,21 +118,21 @@ pub fn config(bytes: &[u8]) {
     }
 }
 
-/// Control commands, each behind its length in two bytes, applied to the state of a cluster that
-/// has just begun. What is refused changes nothing, and the state is read from a snapshot as it
-/// was.
+/// Applies length-prefixed control commands to the state of a new cluster. A refused command must
+/// change nothing, and the final state must survive a round trip through a snapshot.
 pub fn control_command(bytes: &[u8]) {
     const CONTEXT: &[u8] = b"fuzz";
-    let birth = ClusterIdentity {
+    let identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [1; 32],
     };
     let mut state = State::default();
-    assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
-    for one in pieces(bytes) {
-        let Ok(command) = Command::from_bytes(one) else {
+    assert_eq!(state.apply(Command::Begin(identity)), Ok(Applied::Made));
+
+    for piece in pieces(bytes) {
+        let Ok(command) = Command::from_bytes(piece) else {
             continue;
         };
         assert_eq!(
@@ -145,24 +148,25 @@ pub fn control_command(bytes: &[u8]) {
             Ok(_) => {}
         }
     }
+
     let stored = codec::seal(1, CONTEXT, &state);
     assert!(codec::unseal::<State>(1, CONTEXT, &stored).is_ok_and(|read| read == state));
 }
 
-/// Pieces, each behind its length in two bytes.
+/// Splits the bytes into pieces, each prefixed by its length in two bytes.
 fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (len, rest) = bytes.split_first_chunk::<2>()?;
         let len = usize::from(u16::from_le_bytes(*len)).min(rest.len());
-        let (one, rest) = rest.split_at_checked(len)?;
+        let (piece, rest) = rest.split_at_checked(len)?;
         bytes = rest;
-        Some(one)
+        Some(piece)
     })
 }
 
-/// Messages between memberships, each behind its length in two bytes: its first byte says from whom
-/// and how much later, the rest is what is behind a good head. No more is sent than is due, and the
-/// clock goes on.
+/// Feeds length-prefixed gossip messages to a membership. The first byte of each selects the sender
+/// and the delay; the rest is sent both with and without a valid header. The number of outgoing
+/// messages must stay bounded, and the next timeout must lie in the future.
 pub fn member_message(bytes: &[u8]) {
     let setup = Setup {
         cluster: ClusterId(0),
@@ -172,11 +176,12 @@ pub fn member_message(bytes: &[u8]) {
     };
     let mut now_ms = 0;
     let mut member = Membership::new(setup, now_ms);
-    [2, 3, 4]
-        .into_iter()
-        .for_each(|node| member.know(NodeId(node), now_ms));
-    for one in pieces(bytes) {
-        let Some((first, rest)) = one.split_first() else {
+    for node in [2, 3, 4] {
+        member.know(NodeId(node), now_ms);
+    }
+
+    for piece in pieces(bytes) {
+        let Some((first, rest)) = piece.split_first() else {
             continue;
         };
         now_ms += u64::from(first >> 2) * 50;
@@ -196,24 +201,22 @@ pub fn member_message(bytes: &[u8]) {
     }
 }
 
-/// What nodes say on the control lane, and what the control journal and its snapshot hold. What
-/// decodes encodes to something that decodes to the same, and what it names is looked at before the
-/// library is told.
+/// Decodes the bytes as messages of the control lane, as a record of the control journal, and as
+/// its snapshot. Decoded messages and records must survive a round trip, and converting a request
+/// to the Raft library's types must not panic.
 pub fn control(bytes: &[u8]) {
     assert!(
         RequestFrame::unseal(bytes).is_none() || ResponseFrame::unseal(bytes).is_none(),
         "each has a context of its own"
     );
     let _not_sealed = snapshot::decode(bytes);
-    // With the checksum that it would have, so that the content is reached.
+
+    // Append the valid checksum, so that the decoder reaches the content.
     let sealed =
         |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
-    if let Some(question) = RequestFrame::unseal(&sealed(message::REQUEST_CONTEXT)) {
-        assert_eq!(
-            RequestFrame::unseal(&question.seal()),
-            Some(question.clone())
-        );
-        match question.ask {
+    if let Some(frame) = RequestFrame::unseal(&sealed(message::REQUEST_CONTEXT)) {
+        assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame.clone()));
+        match frame.ask {
             Request::Append { lines, .. } => lines
                 .into_iter()
                 .for_each(|line| drop(line.into_raft_entry())),
@@ -232,6 +235,7 @@ pub fn control(bytes: &[u8]) {
             | Request::StillLeads(_) => {}
         }
     }
+
     if let Some(reply) = ResponseFrame::unseal(&sealed(message::RESPONSE_CONTEXT)) {
         assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
     }
@@ -240,7 +244,7 @@ pub fn control(bytes: &[u8]) {
     }
 }
 
-/// JSON documents of requests.
+/// Parses the bytes as the JSON bodies of requests. Each refusal must be a client error.
 pub fn documents(bytes: &[u8]) {
     let refusals = [
         bucket::fuzz_request_body(bytes).err(),
@@ -252,8 +256,8 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Each line as a write to one record, and as a JSON pointer into it. A record stays JSON that a
-/// `PUT` gives back unchanged.
+/// Applies each line as a write to one record, and as a JSON pointer into it. The record must
+/// remain JSON that a `PUT` would store unchanged.
 pub fn records(bytes: &[u8]) {
     let mut record: Option<String> = None;
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -271,7 +275,7 @@ pub fn records(bytes: &[u8]) {
     }
 }
 
-/// A public key, and a pattern of a fleet, which is written as it was read.
+/// Parses the bytes as public keys and as a fleet's pattern. Both must survive a round trip.
 pub fn fleets(bytes: &[u8]) {
     for key in keys::read_public(bytes).unwrap_or_default() {
         assert!(
@@ -284,11 +288,12 @@ pub fn fleets(bytes: &[u8]) {
     }
 }
 
-/// Ids, times and schedules that clients send, and the short records of sinks, sites and presence.
+/// Parses the bytes as the ids, times and schedules that clients send, and as the short records of
+/// sinks, sites and presence.
 pub fn names(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Ok(life) = Life::parse("life", &text) {
-        assert!(Life::parse("life", &life.to_string()).is_ok_and(|read| read == life));
+    if let Ok(session) = Life::parse("life", &text) {
+        assert!(Life::parse("life", &session.to_string()).is_ok_and(|read| read == session));
     }
     if let Some(id) = entry::EntryId::parse(&text) {
         assert_eq!(entry::EntryId::parse(&id.to_string()), Some(id));
@@ -330,7 +335,8 @@ pub fn names(bytes: &[u8]) {
     );
 }
 
-/// A path in the first line, then a routing table, which is written as it was read.
+/// Parses the first line as a path and the rest as a routing table. The table must survive a round
+/// trip.
 pub fn routes(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let path = parts.next().unwrap_or_default();
@@ -342,33 +348,35 @@ pub fn routes(bytes: &[u8]) {
         Table::parse(table.text().as_bytes()).map(|read| read.text()),
         Ok(table.text())
     );
+
     let sent = String::from_utf8_lossy(path);
     let _target = table
         .find(&ringfort_proto::documents::routes::decoded(&sent))
         .map(|(_, rule)| rule.target(&sent));
 }
 
-/// What comes on a connection: a simple request is taken from its front, and anything else stays
-/// for the HTTP library.
+/// Reads the bytes as the input of a connection. A simple request is taken from the front, and
+/// anything else must stay for the HTTP library.
 pub fn simple_request(bytes: &[u8]) {
-    let mut came = bytes.into();
-    let is_taken = simple::take(&mut came).is_some();
-    assert!(bytes.ends_with(&came) && is_taken == (came.len() < bytes.len()));
+    let mut buffer = bytes.into();
+    let is_taken = simple::take(&mut buffer).is_some();
+    assert!(bytes.ends_with(&buffer) && is_taken == (buffer.len() < bytes.len()));
 }
 
-/// Frames between nodes, from a stranger and from a peer: the same whether they come at once or one
-/// by one, each as it was written, and never more memory than bytes that came.
+/// Decodes frames between nodes, from an untrusted and from a trusted peer. The result must be the
+/// same whether the bytes arrive at once or one by one, each frame must encode to its original
+/// bytes, and memory must be bounded by the bytes received.
 pub fn frame(bytes: &[u8]) {
     for trusted in [false, true] {
         let read = |step: usize| {
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
-            let mut came = 0;
+            let mut received = 0;
             if trusted {
                 decoder.trust();
             }
             for mut piece in bytes.chunks(step) {
-                came += piece.len();
+                received += piece.len();
                 loop {
                     match decoder.next(&mut piece) {
                         Ok(Some(frame)) => frames.push(frame),
@@ -377,12 +385,13 @@ pub fn frame(bytes: &[u8]) {
                     }
                 }
                 assert!(
-                    decoder.held() <= limits::FRAME_STEP_BYTES.max(2 * came),
+                    decoder.held() <= limits::FRAME_STEP_BYTES.max(2 * received),
                     "memory by what came"
                 );
             }
             (frames, decoder.end().err())
         };
+
         let whole = read(bytes.len().max(1));
         assert_eq!(read(1), whole);
         let written: Vec<u8> = whole
@@ -393,44 +402,47 @@ pub fn frame(bytes: &[u8]) {
             .collect();
         assert!(bytes.starts_with(&written));
     }
-    let _words = (Hello::decode(bytes), Refusal::decode(bytes));
+
+    let _handshakes = (Hello::decode(bytes), Refusal::decode(bytes));
 }
 
-/// HTTP/1 bytes: spoilt at the same place whether they come at once or one by one, and at most
-/// once.
+/// Inspects the bytes as an HTTP/1 stream. The inspection may overwrite at most one byte, and must
+/// decide the same whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut whole = bytes.to_vec();
     let mut single = bytes.to_vec();
     Framing::default().inspect(&mut whole);
     let mut framing = Framing::default();
     single.chunks_mut(1).for_each(|byte| framing.inspect(byte));
-    let changed = |of: &[u8]| {
-        of.iter()
+
+    let changed = |inspected: &[u8]| {
+        inspected
+            .iter()
             .zip(bytes)
             .filter(|(now, before)| now != before)
             .count()
     };
     assert!(changed(&whole) <= 1 && changed(&single) <= 1);
-    // A byte that is NUL already needs no spoiling.
+    // Overwriting a byte that is already NUL shows no change.
     assert!(bytes.contains(&0) || changed(&whole) == changed(&single));
 }
 
-/// A CSV file.
+/// Imports the bytes as a CSV file and as a workbook.
 pub fn import_csv(bytes: &[u8]) {
     import::read_all(bytes, Format::Csv, None);
     import::read_all(bytes, Format::Csv, Some("id,:row"));
     import::read_as_workbook(bytes);
 }
 
-/// An NDJSON file, once with keys in a field and once as an export writes it.
+/// Imports the bytes as an NDJSON file, with keys in fields and in the format of an export.
 pub fn import_ndjson(bytes: &[u8]) {
     import::read_all(bytes, Format::Ndjson, Some("id"));
     import::read_all(bytes, Format::Ndjson, Some("rows[].id,:row"));
     import::read_all(bytes, Format::Ndjson, None);
 }
 
-/// A journal: groups that were written, and then some bytes of them changed. What is read is what
-/// was written or nothing.
+/// Encodes journal groups from the end of the input, and damages them as its start describes. Each
+/// group must then decode to its original records or not at all.
 pub fn journal(bytes: &[u8]) {
     const TAG: u64 = 0x7269_6e67;
     let _decoded = format::decode_group(TAG, bytes);
@@ -441,9 +453,10 @@ pub fn journal(bytes: &[u8]) {
     ) else {
         return;
     };
+
     let mut written = Vec::new();
     let mut starts = Vec::new();
-    let mut at = Position {
+    let mut position = Position {
         segment: 1,
         offset: 0,
         group: 1,
@@ -454,16 +467,18 @@ pub fn journal(bytes: &[u8]) {
             .chunks(usize::from(part.first().copied().unwrap_or(1)).max(1))
             .collect();
         starts.push(written.len());
-        let (group, behind) = format::encode_group(TAG, at, 0, records);
+        let (group, next_position) = format::encode_group(TAG, position, 0, records);
         written.extend(group);
-        at = behind;
+        position = next_position;
     }
+
     let mut damaged = written.clone();
     for &[high, low, flip] in changes.get(1..).unwrap_or_default().as_chunks().0 {
         if let Some(byte) = damaged.get_mut(usize::from(high) << 8 | usize::from(low)) {
             *byte ^= flip;
         }
     }
+
     for start in starts {
         let (Some(before), Some(after)) = (written.get(start..), damaged.get(start..)) else {
             return;
@@ -475,12 +490,13 @@ pub fn journal(bytes: &[u8]) {
     }
 }
 
-/// A request's path and query in the first line, then its fields.
+/// Parses the first line as a request's path and query, and the other lines as its headers.
 pub fn request(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) else {
         return;
     };
+
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
         let Some(colon) = line.iter().position(|byte| *byte == b':') else {
@@ -494,6 +510,7 @@ pub fn request(bytes: &[u8]) {
             headers.append(name, value);
         }
     }
+
     if let Ok((_, key)) = path::bucket_and_key(uri.path()) {
         assert!(!key.as_bytes().is_empty() && key.as_bytes().len() <= limits::KEY_BYTES_MAX);
     }

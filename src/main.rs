@@ -1,4 +1,4 @@
-//! The binary: everything is in the library.
+//! The entry point of the binary. All logic is in the library.
 
 use std::process::ExitCode;
 

@@ -58,7 +58,8 @@ pub struct TokenView {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
-    /// The data that it reaches, such as `readings/site-7/`; empty for all.
+    /// The data that the token can access, such as `readings/site-7/`. Empty if it can access all
+    /// data.
     #[serde(default)]
     pub only: Vec<String>,
     #[schemars(transform = schema::time)]
@@ -95,12 +96,14 @@ impl Access {
         })
     }
 
+    /// Identifies the caller that presents the API token `bearer`.
     pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.control.state();
         // No constant-time comparison is needed: timing can reveal only the hash of 256 random
         // bits, not the secret.
         let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
+
         match token.expires_ms {
             Some(expires) if WallTime::now().as_millis() >= expires => Err(BadToken::Expired),
             Some(_) | None => Ok(Caller {
@@ -141,6 +144,7 @@ impl Access {
             let rule = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
         }
+
         let secret = format!("{TOKEN_PREFIX}{}", codec::base64url(&random_secret()?));
         let made_ms = WallTime::now().as_millis();
         let token = Token {
@@ -150,6 +154,7 @@ impl Access {
             made_ms,
             expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
         };
+
         let applied = self
             .control
             .submit(caller, Command::AddToken(token))
@@ -163,29 +168,36 @@ impl Access {
     }
 
     /// Removes a token by its number or name.
-    pub async fn remove_token(&self, caller: &Caller, which: &str) -> Result<(), NodeError> {
+    pub async fn remove_token(&self, caller: &Caller, id_or_name: &str) -> Result<(), NodeError> {
         let state = self.control.state();
-        let by_name = || state.tokens.iter().find(|(_, token)| token.name == which);
-        let by_number = which
+        let by_name = || {
+            state
+                .tokens
+                .iter()
+                .find(|(_, token)| token.name == id_or_name)
+        };
+        let by_number = id_or_name
             .parse()
             .ok()
             .and_then(|id| state.tokens.get_key_value(&id));
         let found = by_number.or_else(by_name);
         let (id, token) = found.ok_or_else(|| NodeError::NotFound {
             what: "token",
-            name: which.to_owned(),
+            name: id_or_name.to_owned(),
         })?;
+
         let what = format!("removes token {id}, `{}`", token.name);
         self.control
             .submit_with_text(caller, what, Command::RemoveToken { id: *id })
             .await?;
+
         Invites::new(&self.control.group)
             .remove_revoked(caller)
             .await;
         Ok(())
     }
 
-    /// Oldest first.
+    /// Lists the tokens, oldest first.
     pub fn tokens(&self) -> Vec<TokenView> {
         let view = |(id, token): (&u64, &Token)| TokenView {
             id: *id,

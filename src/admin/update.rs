@@ -77,9 +77,9 @@ impl Order {
 /// Downloads a release into the data directory. `None` if there is none. Blocks.
 pub type Download = Box<dyn FnOnce(&Path) -> Result<Option<File>, String> + Send>;
 
-/// What the vendor has said about a download.
+/// The release and digest that the vendor has announced for a download.
 #[derive(Debug, Clone)]
-pub struct Expected {
+pub struct ExpectedRelease {
     pub release: String,
     pub sha256: Option<[u8; 32]>,
 }
@@ -104,7 +104,7 @@ pub struct Updates {
     /// Ensures that one release is received at a time.
     receiving: Mutex<()>,
     slot_digest: Arc<slot_digest::SlotDigest>,
-    /// Becomes true when this worker should give way to the next one.
+    /// Becomes true when this worker process should stop, so that another release can start.
     pub switches: watch::Sender<bool>,
 }
 
@@ -133,9 +133,10 @@ impl Updates {
         pieces: Pieces,
         waits: bool,
     ) -> Result<UpdateView, NodeError> {
-        let _alone = self.receiving.lock().await;
+        let _receiving = self.receiving.lock().await;
         self.receive(pieces).await?;
         let preview = self.verify_received(None).await?;
+
         if waits {
             return self
                 .await_confirmation(caller, preview, Origin::Upload)
@@ -183,6 +184,7 @@ impl Updates {
         let Some(preview) = self.download(Box::new(download), None).await? else {
             return Ok(None);
         };
+
         if waits {
             return self
                 .await_confirmation(caller, preview, Origin::List)
@@ -196,7 +198,7 @@ impl Updates {
     pub async fn download(
         &self,
         download: Download,
-        expected: Option<Expected>,
+        expected: Option<ExpectedRelease>,
     ) -> Result<Option<Preview>, NodeError> {
         let data = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
@@ -207,14 +209,15 @@ impl Updates {
             return Ok(None);
         };
 
-        let _alone = self.receiving.lock().await;
+        let _receiving = self.receiving.lock().await;
         let upload = self.incoming().await?.join("upload");
         let sha256 = expected.as_ref().and_then(|it| it.sha256);
         let copy = move || {
             File::create(&upload)
                 .and_then(|mut copy| io::copy(&mut file, &mut copy))
                 .map_err(io_error)?;
-            if sha256.is_some() && sha256 != Some(about(&upload).map_err(io_error)?.sha256) {
+            if sha256.is_some() && sha256 != Some(describe_file(&upload).map_err(io_error)?.sha256)
+            {
                 fs::remove_file(&upload).map_err(io_error)?;
                 return Err(NodeError::Unsuitable(
                     "the file does not have the SHA-256 of the offer".to_owned(),
@@ -269,6 +272,7 @@ impl Updates {
     pub async fn order(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
         let control = &self.control;
         control.group.catch_up().await?;
+
         let command = match (order, control.state().waiting_release()) {
             (Order::Raise, _) => {
                 control
@@ -300,14 +304,15 @@ impl Updates {
             },
             (Order::Finish, _) => UpdateCommand::Finish,
         };
+
         control.submit(caller, Command::Update(command)).await?;
         Ok(self.view())
     }
 
-    /// Returns when this worker should give way to the next one.
-    pub async fn switches_release(&self) {
+    /// Returns when this worker process should stop, so that another release can start.
+    pub async fn wait_for_switch(&self) {
         let mut switches = self.switches.subscribe();
-        let _nobody_left = switches.wait_for(|switches| *switches).await;
+        let _closed = switches.wait_for(|switches| *switches).await;
     }
 
     /// Brings the launcher and the installed program to this release, when that is due.
@@ -340,6 +345,7 @@ impl Updates {
         let path = incoming.join("upload");
         let mut file =
             worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
+
         let mut bytes = 0;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(io_error)?;
@@ -350,6 +356,7 @@ impl Updates {
                     "a release has {max} MiB at most; nothing was changed"
                 )));
             }
+
             file = worker::block(RECEIVING, move || {
                 file.write_all(&piece).map(|()| file).map_err(io_error)
             })
@@ -358,11 +365,13 @@ impl Updates {
         Ok(())
     }
 
+    /// Verifies the received file and stores it in its slot. With `expected`, any other release is
+    /// refused.
     async fn verify_received(&self, expected: Option<String>) -> Result<Preview, NodeError> {
         let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
         let strip = move || {
             archive::strip_outer_gzip(&upload)
-                .and_then(|()| about(&upload))
+                .and_then(|()| describe_file(&upload))
                 .map_err(io_error)
         };
         let file = worker::block(RECEIVING, strip).await?;
@@ -399,26 +408,30 @@ impl Updates {
                     None => Ok(release),
                 }
             });
+
             let Ok(release) = &unpacked else {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);
             };
-            let place = slots::directory(&data, release);
-            if release == release::own() && place.exists() {
+
+            let slot = slots::directory(&data, release);
+            if release == release::own() && slot.exists() {
                 // This process runs from that slot.
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);
             }
-            // The slot may hold the way back, or the file of the current rollout.
-            if let Some(file) = offered.filter(|_| place.exists())
+
+            // The slot may hold the release for a rollback, or the file of the current rollout.
+            if let Some(file) = offered
+                && slot.exists()
                 && let Err(refused) = control.state().check_offer(release, file)
             {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Err(NodeError::Control(refused));
             }
 
-            let _none = fs::remove_dir_all(&place);
-            fs::rename(&incoming, &place)
+            let _may_be_missing = fs::remove_dir_all(&slot);
+            fs::rename(&incoming, &slot)
                 .and_then(|()| File::open(data.join("slots"))?.sync_all())
                 .map_err(io_error)?;
             Ok(unpacked)
@@ -432,6 +445,7 @@ impl Updates {
         let Some(Progress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node) else {
             return None;
         };
+
         let release = &rollout.release;
         let own = release::own();
         let cause = format!(
@@ -456,7 +470,8 @@ impl Subsystem for Updates {
     }
 }
 
-fn about(path: &Path) -> io::Result<ReleaseFile> {
+/// Returns the size and the SHA-256 of a file. Blocks.
+fn describe_file(path: &Path) -> io::Result<ReleaseFile> {
     let mut file = File::open(path)?;
     let mut hash = digest_io::IoWrapper(Sha256::new());
     let bytes = io::copy(&mut file, &mut hash)?;

@@ -1,5 +1,5 @@
-//! Keys of either kind that `age-keygen` makes, for bundles and backups. The format is
-//! age-encryption.org/v1.
+//! Encrypts and decrypts bundles and backups with the keys of `age-keygen`, either X25519 or
+//! post-quantum. The format is age-encryption.org/v1.
 
 #![expect(
     deprecated,
@@ -33,25 +33,27 @@ impl FromStr for AgeKey {
     }
 }
 
-/// Any one of the keys opens the result, which is whole only after `finish`.
-pub fn encrypt<W: Write>(keys: &[AgeKey], to: W) -> io::Result<StreamWriter<W>> {
+/// Encrypts to all of `keys`, so that any one of them can decrypt. The output is complete only
+/// after `finish`.
+pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<W>> {
     let recipients = keys.iter().map(|key| match key {
         AgeKey::X25519(key) => key as &dyn age::Recipient,
         AgeKey::PostQuantum(key) => &**key,
     });
     age::Encryptor::with_recipients(recipients)
         .map_err(io::Error::other)?
-        .wrap_output(to)
+        .wrap_output(output)
 }
 
 /// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
-pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>, String> {
+pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use<R>, String> {
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
         return Err(
             "the key file has a passphrase; give the output of `age --decrypt FILE` in its place"
                 .to_owned(),
         );
     }
+
     let text = ascii_text(key_file);
     let classic = text.split_whitespace().filter_map(|word| {
         Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
@@ -66,13 +68,14 @@ pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>
                 .to_owned(),
         );
     }
-    let decryptor = age::Decryptor::new_buffered(io::BufReader::new(sealed));
+
+    let decryptor = age::Decryptor::new_buffered(io::BufReader::new(encrypted));
     decryptor
         .and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref)))
         .map(Decrypted)
         .map_err(|error| {
-            let is_other = matches!(error, age::DecryptError::NoMatchingKeys);
-            if is_other {
+            let is_wrong_key = matches!(error, age::DecryptError::NoMatchingKeys);
+            if is_wrong_key {
                 "it is encrypted to another key".to_owned()
             } else {
                 format!("it cannot be decrypted: {error}")
@@ -103,8 +106,8 @@ pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     }
 }
 
-/// PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else
-/// can go.
+/// Drops all bytes that are not ASCII, which no key has. PowerShell redirects into UTF-16, and
+/// editors add a byte order mark.
 fn ascii_text(key_file: &[u8]) -> String {
     key_file
         .iter()
@@ -113,12 +116,12 @@ fn ascii_text(key_file: &[u8]) -> String {
         .collect()
 }
 
-/// Names the likely cause in its errors.
+/// A decrypting reader whose errors name the likely cause.
 struct Decrypted<R>(R);
 
 impl<R: Read> Read for Decrypted<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.0.read(to).map_err(|error| {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
+        self.0.read(output).map_err(|error| {
             io::Error::new(error.kind(), format!("it is damaged or cut short: {error}"))
         })
     }

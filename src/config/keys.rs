@@ -1,11 +1,11 @@
-//! Every key of the configuration.
+//! Defines every configuration key, with its default, its help text and its check.
 
 use crate::check;
 use crate::check::{
-    check_advertise, check_any, check_backup_every, check_backup_keep, check_connections,
-    check_layout_commit, check_listen, check_log, check_may_call, check_name, check_names,
-    check_node_name, check_origins, check_path, check_path_or_empty, check_peer_listen,
-    check_record_bytes, check_relay, check_size, check_support_key, check_truth,
+    check_advertise, check_any, check_backup_every, check_backup_keep, check_bool,
+    check_connections, check_layout_commit, check_listen, check_log, check_may_call, check_name,
+    check_names, check_node_name, check_origins, check_path, check_path_or_empty,
+    check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
     check_url_or_empty, check_volume, check_weight,
 };
 use crate::disk_share::DiskShare;
@@ -18,11 +18,11 @@ pub(super) struct KeyDefinition {
     pub(super) help: &'static str,
     /// Whether a reload changes it without a restart.
     pub(super) live: bool,
-    /// Checks a value and says what is wrong with it.
+    /// Validates a value, and returns a message if it is invalid.
     pub(super) check: fn(&str) -> Result<(), String>,
 }
 
-/// Everything that can be configured. Only an address can hold a secret, as its login or signature.
+/// All configuration keys. Only a URL can hold a secret, as its login or signature.
 pub(super) const KEYS: [KeyDefinition; 74] = [
     KeyDefinition {
         name: "data",
@@ -335,7 +335,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "false",
         help: "whether they also get a summary each Monday",
         live: true,
-        check: check_truth,
+        check: check_bool,
     },
     KeyDefinition {
         name: "mail_alarms",
@@ -538,7 +538,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "false",
         help: "whether this machine runs apps that no trusted key has signed",
         live: true,
-        check: check_truth,
+        check: check_bool,
     },
     KeyDefinition {
         name: "import_dir",

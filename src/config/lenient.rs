@@ -1,15 +1,15 @@
-//! Finds the data directory in an invalid configuration, so that the node can tell its peers why it
-//! does not start.
+//! Finds the data directory in an invalid configuration, so that the node can report to its peers
+//! why it does not start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use crate::{INSTALLED_DATA, file_of, text_of, text_of_file};
+use crate::{INSTALLED_DATA, find_default_file, text_of, text_of_file};
 
-/// The data directory by the first of these that says it: flags, environment, a line of the file;
-/// else where it is installed.
+/// Returns the data directory from the first source that names one: the flags, the environment, or
+/// a line of the file. The default is [`INSTALLED_DATA`].
 pub fn data(
     file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,
@@ -26,19 +26,20 @@ pub fn data(
             .find(|(name, _)| name == "RINGFORT_DATA")
             .map(|(_, value)| value.into())
     };
-    let written = || {
+    let from_file = || {
         let file = file
             .map(Path::to_owned)
-            .or_else(|| file_of(&environment, flags))?;
-        in_text(&text_of_file(&file).ok()?)
+            .or_else(|| find_default_file(&environment, flags))?;
+        data_in_text(&text_of_file(&file).ok()?)
     };
+
     flag.or_else(variable)
-        .or_else(written)
+        .or_else(from_file)
         .unwrap_or_else(|| INSTALLED_DATA.into())
 }
 
-/// Line by line: any other one may be what is wrong.
-fn in_text(text: &str) -> Option<PathBuf> {
+/// Parses each line separately, because any other line may be invalid.
+fn data_in_text(text: &str) -> Option<PathBuf> {
     let value = |line: &str| text_of(Document::parse(line).ok()?.as_table().get("data")?);
     text.lines().find_map(value).map(PathBuf::from)
 }

@@ -24,13 +24,13 @@ pub mod lenient;
 pub mod shared;
 mod text;
 
-use check::{check_name, check_ports, words};
+use check::{check_name, check_ports, list_items};
 use disk_share::DiskShare;
 use keys::KEYS;
 
 use text::{line_and_column, text_of, text_of_file};
 
-/// Where a value came from; later ones win.
+/// Where a value came from. A later variant overrides an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     Default,
@@ -55,29 +55,29 @@ impl fmt::Display for Source {
     }
 }
 
-/// What is wrong with the configuration. Nothing was started.
+/// An error in the configuration. Nothing was started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {reason}")]
 pub struct ConfigError {
-    /// File with line and column, variable or flag.
+    /// The file with line and column, the variable, or the flag that has the error.
     pub place: String,
-    /// What is wrong and what would do.
+    /// What is wrong, and how to fix it.
     pub reason: String,
 }
 
-/// The file that is read where no other is named and it is in the data directory.
+/// The configuration file in the data directory. It is read if no other file is named.
 pub const FILE: &str = "ringfort.toml";
-/// And else this one, where it exists.
+/// The configuration file that is read if none is named and the data directory has none.
 pub const DEFAULT_FILE: &str = "/etc/ringfort/ringfort.toml";
-/// In the data directory of a machine that has not joined yet: what lets it in.
+/// The file in the data directory that holds the join token until the machine has joined.
 pub const JOIN_FILE: &str = "join";
-/// The installed data directory.
+/// The data directory of the installed service.
 pub const INSTALLED_DATA: &str = "/var/lib/ringfort";
-/// The control socket that goes with it.
+/// The control socket of the installed service.
 const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
-/// Before the name of every variable.
+/// The prefix of the environment variables that set keys.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
-/// Variables of ours that are not configuration of a node.
+/// Variables with that prefix that are not configuration keys, and so cause no warning.
 const OTHER_VARIABLES: [&str; 20] = [
     "RINGFORT_URL",
     "RINGFORT_TOKEN",
@@ -103,7 +103,7 @@ const OTHER_VARIABLES: [&str; 20] = [
 
 /// One key with its value.
 #[derive(Debug, Clone, Copy)]
-pub struct Row<'a> {
+pub struct ConfigRow<'a> {
     pub key: &'static str,
     pub value: &'a str,
     pub source: &'a Source,
@@ -116,7 +116,7 @@ pub struct Row<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     values: BTreeMap<&'static str, (String, Source)>,
-    /// Worth saying, not worth stopping for.
+    /// Problems that are reported but do not prevent a start.
     pub warnings: Vec<String>,
 }
 
@@ -133,10 +133,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Reads all sources in their order.
-    ///
-    /// # Errors
-    /// [`ConfigError`] for the first thing wrong.
+    /// Reads the file, the environment and the flags, in this order. Fails at the first error.
     pub fn load(
         file: Option<&Path>,
         environment: impl Iterator<Item = (OsString, OsString)>,
@@ -144,9 +141,10 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         let environment: Vec<_> = environment.collect();
+
         if let Some(file) = file
             .map(Path::to_owned)
-            .or_else(|| file_of(&environment, flags))
+            .or_else(|| find_default_file(&environment, flags))
         {
             config.read_file(&file, &text_of_file(&file)?)?;
         }
@@ -154,6 +152,7 @@ impl Config {
         for (name, value) in flags {
             config.set(name, value.clone(), Source::Flag(name))?;
         }
+
         config.check_pair("tls_cert", "tls_key")?;
         config.check_pair("tls_key", "tls_cert")?;
 
@@ -161,8 +160,9 @@ impl Config {
         Ok(config)
     }
 
-    /// The unit has `PrivateTmp`. The service is known by its data directory, so that
-    /// `config check` says the same.
+    /// Refuses a `backup_dir` below /tmp or /var/tmp for the installed service, whose unit has
+    /// `PrivateTmp`. The service is recognised by its data directory, so that `config check` gives
+    /// the same result.
     fn check_backup_dir(&self) -> Result<(), ConfigError> {
         let is_private = ["/tmp", "/var/tmp"]
             .iter()
@@ -170,6 +170,7 @@ impl Config {
         if !is_private || self.data() != Path::new(INSTALLED_DATA) {
             return Ok(());
         }
+
         let place = self
             .values
             .get("backup_dir")
@@ -182,7 +183,7 @@ impl Config {
         })
     }
 
-    /// Either key is worth nothing without the other.
+    /// Fails if the key `given` is set without the key `other`.
     fn check_pair(&self, given: &str, other: &str) -> Result<(), ConfigError> {
         if self.value(given).is_empty() || !self.value(other).is_empty() {
             return Ok(());
@@ -197,10 +198,7 @@ impl Config {
         })
     }
 
-    /// Reads what a file could hold, over the defaults.
-    ///
-    /// # Errors
-    /// [`ConfigError`] for the first thing wrong.
+    /// Parses the text of a configuration file, on top of the defaults. Fails at the first error.
     pub fn from_text(text: &str) -> Result<Self, ConfigError> {
         let mut config = Self::load(None, std::iter::empty(), &[])?;
         config.read_file(Path::new("ringfort.toml"), text)?;
@@ -216,32 +214,33 @@ impl Config {
             place: at(error.span().map(|span| span.start)),
             reason: error.message().to_owned(),
         })?;
+
         for (name, item) in document.as_table() {
             let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
             let place = at(key_span.map(|span| span.start));
             let Some(key) = KEYS.iter().find(|key| key.name == name) else {
                 return Err(ConfigError {
                     place,
-                    reason: unknown(name),
+                    reason: unknown_key_message(name),
                 });
             };
+
             let value = text_of(item).ok_or_else(|| ConfigError {
                 place: place.clone(),
                 reason: format!("`{name}` must be text in quotes, a number, or a list of them"),
             })?;
             let line = line_and_column(text, item.span().map_or(0, |span| span.start)).0;
-            let checked = (key.check)(&value).and_then(|()| {
-                if name == "listen" {
-                    check_ports(&value)
-                } else {
-                    Ok(())
-                }
-            });
+
+            let mut checked = (key.check)(&value);
+            if checked.is_ok() && name == "listen" {
+                checked = check_ports(&value);
+            }
             let checked = checked.map_err(|reason| redact::addresses(&reason));
             checked.map_err(|reason| ConfigError {
                 place,
                 reason: format!("`{name}`: {reason}"),
             })?;
+
             self.values
                 .insert(key.name, (value, Source::File(path.to_owned(), line)));
         }
@@ -253,7 +252,7 @@ impl Config {
         environment: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<(), ConfigError> {
         for (variable, value) in environment {
-            // Others may have names and values that are no text.
+            // The variables of other programs need not be UTF-8.
             let Ok(variable) = variable.into_string() else {
                 continue;
             };
@@ -263,6 +262,7 @@ impl Config {
             if OTHER_VARIABLES.contains(&variable.as_str()) {
                 continue;
             }
+
             match KEYS
                 .iter()
                 .find(|key| key.name == name.to_ascii_lowercase())
@@ -277,7 +277,7 @@ impl Config {
                 }
                 None => self.warnings.push(format!(
                     "{variable}: {}",
-                    unknown(&name.to_ascii_lowercase())
+                    unknown_key_message(&name.to_ascii_lowercase())
                 )),
             }
         }
@@ -290,7 +290,7 @@ impl Config {
             .find(|key| key.name == name)
             .ok_or_else(|| ConfigError {
                 place: source.to_string(),
-                reason: unknown(name),
+                reason: unknown_key_message(name),
             })?;
         let checked = (key.check)(&value).map_err(|reason| redact::addresses(&reason));
         checked.map_err(|reason| ConfigError {
@@ -308,10 +308,10 @@ impl Config {
     }
 
     /// Every key with its value.
-    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+    pub fn rows(&self) -> impl Iterator<Item = ConfigRow<'_>> {
         KEYS.iter().filter_map(|key| {
             let (value, source) = self.values.get(key.name)?;
-            Some(Row {
+            Some(ConfigRow {
                 key: key.name,
                 value,
                 source,
@@ -321,7 +321,7 @@ impl Config {
         })
     }
 
-    /// These values, with those of `other` where a reload may change them.
+    /// Returns a copy in which the keys that a reload may change have the values of `other`.
     pub fn with_live_values_of(&self, other: &Self) -> Self {
         let mut values = self.values.clone();
         for key in KEYS.iter().filter(|key| key.live) {
@@ -348,14 +348,15 @@ impl Config {
         self.value("data").into()
     }
 
-    /// The node's name; the host's where none is given.
+    /// The node's name. It defaults to the host's name, or to `n1` if that is not a valid one.
     pub fn name(&self) -> String {
         let given = self.value("name");
         if !given.is_empty() {
             return given.to_owned();
         }
-        // Not the file in /etc: an image that is started on many machines has one for all of them,
-        // or none.
+        // The kernel is asked instead of /etc/hostname, because an image that starts on many
+        // machines has the same file on all of them, or none.
+
         let host = rustix::system::uname()
             .nodename()
             .to_string_lossy()
@@ -367,9 +368,9 @@ impl Config {
         }
     }
 
-    /// Addresses for devices and programs.
+    /// The addresses on which the node listens for devices and programs.
     pub fn listen(&self) -> Vec<Listen> {
-        words(self.value("listen"))
+        list_items(self.value("listen"))
             .filter_map(|url| Listen::parse(url).ok())
             .collect()
     }
@@ -379,7 +380,7 @@ impl Config {
         self.list("names")
     }
 
-    /// `HOST:PORT` of what tasks may call besides this machine.
+    /// The servers, as `HOST:PORT`, that may be called besides this machine.
     pub fn may_call(&self) -> Vec<String> {
         self.list("may_call")
     }
@@ -415,10 +416,8 @@ impl Config {
         })
     }
 
-    /// The customer's certificate and key, where both are named.
-    ///
-    /// # Errors
-    /// [`ConfigError`] where a credential was not handed over.
+    /// The paths of the customer's certificate and key, if both are set. Fails if the service
+    /// manager has not passed a credential that they name.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let locate = |name: &str| {
             let place = self
@@ -430,6 +429,7 @@ impl Config {
                 reason: format!("`{name}`: {error}"),
             })
         };
+
         let given = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
         if given {
             Ok(Some((locate("tls_cert")?, locate("tls_key")?)))
@@ -446,32 +446,33 @@ impl Config {
         }
     }
 
-    /// Where other nodes are listened to.
+    /// The address on which the node listens for other nodes. `None` if it does not listen.
     pub fn peer_listen(&self) -> Option<SocketAddr> {
         self.value("peer_listen").parse().ok()
     }
 
-    /// Where other nodes reach this one, where that is not where it listens.
+    /// The addresses at which other nodes reach this one, if they differ from
+    /// [`Self::peer_listen`].
     pub fn advertise(&self) -> Vec<String> {
         self.list("advertise")
     }
 
-    /// What fails together with this node, where somebody said so.
+    /// The node's failure zone, if it is set explicitly.
     pub fn zone(&self) -> Option<String> {
         self.given("zone").map(str::to_owned)
     }
 
-    /// The share of this node, where somebody said so.
+    /// The node's relative share of the data, if it is set explicitly.
     pub fn weight(&self) -> Option<u32> {
         self.given("weight").and_then(|weight| weight.parse().ok())
     }
 
-    /// Whether plans wait for an operator, where somebody said so.
+    /// Whether layout plans wait for an operator, if `layout_commit` is set explicitly.
     pub fn plans_wait(&self) -> Option<bool> {
-        self.given("layout_commit").map(|who| who == "manual")
+        self.given("layout_commit").map(|mode| mode == "manual")
     }
 
-    /// What is not just the default.
+    /// The value of a key, unless it comes from the built-in defaults.
     fn given(&self, name: &str) -> Option<&str> {
         self.values
             .get(name)
@@ -479,23 +480,23 @@ impl Config {
             .map(|(value, _)| value.as_str())
     }
 
-    /// Free bytes below which writes are refused.
+    /// The free space in bytes below which writes are refused.
     pub fn disk_reserve(&self) -> u64 {
         ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
-    /// The most that change logs take; none: a share of the disk.
+    /// The limit on the size of all change logs. `None` means a share of the disk.
     pub fn log_bytes_max(&self) -> Option<u64> {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
     /// When and where backups are made, if `backup_dir` names a directory.
     pub fn backups(&self) -> Option<Schedule> {
-        self.backup_schedule(
-            self.given("backup_dir")
-                .filter(|dir| !["", shared::BACKUPS_OFF].contains(dir))?
-                .into(),
-        )
+        let dir = self.given("backup_dir")?;
+        if ["", shared::BACKUPS_OFF].contains(&dir) {
+            return None;
+        }
+        self.backup_schedule(dir.into())
     }
 
     /// Whether backups go into the data directory, because nobody has chosen a place or turned them
@@ -519,10 +520,10 @@ impl Config {
 
     /// The items of a comma-separated value.
     pub fn list(&self, name: &str) -> Vec<String> {
-        words(self.value(name)).map(str::to_owned).collect()
+        list_items(self.value(name)).map(str::to_owned).collect()
     }
 
-    /// The vendor's list of releases.
+    /// The URL of the vendor's list of releases.
     pub fn update_url(&self) -> Option<String> {
         self.named("update_url")
     }
@@ -532,25 +533,24 @@ impl Config {
         self.named("support_url")
     }
 
-    /// To whom they are encrypted.
+    /// The key to which diagnostics bundles are encrypted.
     pub fn support_key(&self) -> Option<age_key::AgeKey> {
         self.value("support_key").trim().parse().ok()
     }
 
-    /// The proxy to the vendor, and the authorities that its servers are checked by, where they are
-    /// named.
-    pub fn way_out(&self) -> (Option<String>, Option<String>) {
+    /// The proxy to the vendor and the authorities for the vendor's servers, each if it is set.
+    pub fn vendor_proxy_and_ca(&self) -> (Option<String>, Option<String>) {
         (self.named("update_proxy"), self.named("update_ca"))
     }
 
-    /// A value that is no more than a text, where there is one.
+    /// The value of a key, unless it is empty.
     pub fn named(&self, name: &str) -> Option<String> {
         Some(self.value(name))
             .filter(|value| !value.is_empty())
             .map(str::to_owned)
     }
 
-    /// What is logged.
+    /// The log filter.
     pub fn log(&self) -> &str {
         self.value("log")
     }
@@ -565,8 +565,8 @@ pub fn control_socket_of(data: &Path) -> PathBuf {
     }
 }
 
-/// What a node reads where nobody names a file: its own, or the machine's.
-fn file_of(
+/// The configuration file to read if none is named. `None` if that file does not exist.
+fn find_default_file(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
@@ -578,12 +578,13 @@ fn file_of(
         .iter()
         .find(|(name, _)| name == "RINGFORT_DATA")
         .map(|(_, value)| PathBuf::from(value));
-    let file = file_beside(&flag.or(variable).unwrap_or_else(|| INSTALLED_DATA.into()));
+
+    let file = default_file_for(&flag.or(variable).unwrap_or_else(|| INSTALLED_DATA.into()));
     file.exists().then_some(file)
 }
 
-/// The one in a data directory, where there is one; else the machine's.
-pub fn file_beside(data: &Path) -> PathBuf {
+/// The configuration file in the data directory if it exists, else [`DEFAULT_FILE`].
+pub fn default_file_for(data: &Path) -> PathBuf {
     let own = data.join(FILE);
     if own.exists() {
         own
@@ -592,10 +593,10 @@ pub fn file_beside(data: &Path) -> PathBuf {
     }
 }
 
-fn unknown(name: &str) -> String {
+fn unknown_key_message(name: &str) -> String {
     let nearest = KEYS
         .iter()
-        .min_by_key(|key| distance(name, key.name))
+        .min_by_key(|key| edit_distance(name, key.name))
         .map_or("", |key| key.name);
     format!(
         "`{}` is not a key; did you mean `{nearest}`?",
@@ -603,8 +604,9 @@ fn unknown(name: &str) -> String {
     )
 }
 
-/// Levenshtein's distance: insertions, removals and replacements between two words.
-fn distance(a: &str, b: &str) -> usize {
+/// The Levenshtein distance: the fewest insertions, removals and replacements that turn `a` into
+/// `b`.
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, from) in a.chars().enumerate() {

@@ -153,16 +153,16 @@ pub fn group(name: &str) -> Option<Group> {
 }
 
 /// The default and the help of a shared key.
-pub fn about(name: &str) -> (&'static str, &'static str) {
+pub fn default_and_help(name: &str) -> (&'static str, &'static str) {
     let key = KEYS.iter().find(|key| key.name == name);
-    let of_password = if name == OIDC_SECRET {
+    let password_help = if name == OIDC_SECRET {
         "the client's secret; it can be set and never read"
     } else if name == S3_SECRET {
         "the secret of that access key; it can be set and never read"
     } else {
         "the password at the relay; it can be set and never read"
     };
-    key.map_or(("", of_password), |key| (key.default, key.help))
+    key.map_or(("", password_help), |key| (key.default, key.help))
 }
 
 /// Why a key cannot be set for the cluster.
@@ -174,12 +174,12 @@ pub fn why_not_shared(name: &str) -> String {
     }
     let nearest = keys()
         .map(|(key, _)| key)
-        .min_by_key(|key| crate::distance(name, key))
+        .min_by_key(|key| crate::edit_distance(name, key))
         .unwrap_or_default();
     format!("there is no such setting; the most similar one is `{nearest}`")
 }
 
-/// The format level at which every machine heeds this setting.
+/// The lowest format level at which every machine applies this setting.
 pub fn level(key: &str, value: &str) -> Level {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
@@ -199,46 +199,49 @@ pub fn is_pem(value: &str) -> bool {
     value.contains(PEM)
 }
 
-/// A value without the passwords and signatures of its addresses; `None` for a password.
+/// Returns a value without the passwords and signatures of its URLs, or `None` for a password.
 pub fn public(key: &str, value: &str) -> Option<String> {
-    (!is_password(key)).then(|| {
-        if is_pem(value) {
-            value.to_owned()
-        } else {
-            redact::addresses(value)
-        }
-    })
+    if is_password(key) {
+        None
+    } else if is_pem(value) {
+        Some(value.to_owned())
+    } else {
+        Some(redact::addresses(value))
+    }
 }
 
-/// The same on one line.
+/// Returns a value on one line and without the secrets of its URLs. PEM text is replaced by its
+/// size and fingerprints.
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
         return redact::addresses(value);
     }
+
     let bodies = value
         .split("-----")
         .skip(2)
         .step_by(4)
         .filter_map(|it| codec::from_base64(&it.replace(char::is_whitespace, "")));
-    let prints: Vec<_> = bodies
+    let fingerprints: Vec<_> = bodies
         .map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der]))))
         .collect();
     format!(
         "PEM text of {} bytes, SHA-256 {}",
         value.len(),
-        prints.join(", ")
+        fingerprints.join(", ")
     )
 }
 
-/// A change of a key for the audit, without secrets.
-pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
+/// Describes the change of a key for the audit log, without secrets.
+pub fn describe_change(key: &str, old: &str, new: &str) -> String {
     if is_password(key) {
         return format!(
             "`{key}` is {}",
             if new.is_empty() { "removed" } else { "set" }
         );
     }
-    let shown = |value: &str| match value {
+
+    let describe = |value: &str| match value {
         "" => "nothing".to_owned(),
         _ if [
             "backup_every",
@@ -255,14 +258,12 @@ pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
         _ if ["hub_bundles", "check_in_every"].contains(&key) => value.to_owned(),
         _ => difference::private(&short(value)),
     };
-    format!("`{key}` from {} to {}", shown(old), shown(new))
+    format!("`{key}` from {} to {}", describe(old), describe(new))
 }
 
 impl Config {
-    /// Checks a value for a shared key. The message never quotes a secret.
-    ///
-    /// # Errors
-    /// What is wrong, and what would do.
+    /// Checks a value for a shared key. The error says what is wrong and how to fix it, and never
+    /// quotes a secret.
     pub fn check_shared(&self, key: &str, value: &str) -> Result<(), String> {
         let is_text = key.ends_with("_ca") && is_pem(value);
         if is_text && value.contains("PRIVATE KEY") {
@@ -277,6 +278,7 @@ impl Config {
         if !is_text && value.contains(char::is_control) {
             return Err("must be one line of text".to_owned());
         }
+
         if is_password(key) {
             return Ok(());
         }
@@ -290,6 +292,7 @@ impl Config {
                 "percent-encode the signs of its login, such as %2F for a slash".to_owned(),
             );
         }
+
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key)
             || key.ends_with("_ca") && !is_text;
         let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
@@ -303,6 +306,7 @@ impl Config {
             };
             return Err(format!("must be a path that begins with /{other}"));
         }
+
         let mut changed = self.clone();
         changed
             .set(key, value.to_owned(), Source::Cluster)
@@ -312,8 +316,8 @@ impl Config {
             .map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
     }
 
-    /// The cluster's settings where this machine sets nothing itself. Values that this release
-    /// rejects are left out.
+    /// Returns a copy with the cluster's settings for the keys that this machine does not set
+    /// itself. Values that this release rejects are left out.
     pub fn with_cluster(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
@@ -322,17 +326,18 @@ impl Config {
                 .map(|value| value.reveal())
                 .filter(|value| self.check_shared(key, value).is_ok())
             {
-                let _the_password_is_no_key = merged.set(key, value.to_owned(), Source::Cluster);
+                // This fails for a password, which is not a key of `Config`.
+                let _fails_for_password = merged.set(key, value.to_owned(), Source::Cluster);
             }
         }
         merged
     }
 
-    /// What differs in `next`, for the audit.
+    /// Describes each value that differs in `next`, for the audit log.
     pub fn changes_to(&self, next: &Self) -> Vec<String> {
         self.differing(next)
             .into_iter()
-            .map(|key| change_in_words(key, self.value(key), next.value(key)))
+            .map(|key| describe_change(key, self.value(key), next.value(key)))
             .collect()
     }
 
@@ -378,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_go_to_the_default_directory_unless_a_setting_says_otherwise() {
+    fn backups_go_to_the_default_directory_unless_a_setting_overrides_it() {
         let has_default = |text| Config::from_text(text).unwrap().has_default_backups();
         assert!(has_default("") && has_default("backup_keep = 2"));
 

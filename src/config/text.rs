@@ -1,4 +1,4 @@
-//! The text of a configuration file, and what its values say.
+//! Reads a configuration file, and converts its TOML values to text.
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::ConfigError;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
 
-/// Bytes of a configuration file; the longest honest one has a few thousand.
+/// The size limit of a configuration file. A real one has a few thousand bytes.
 const CONFIG_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
@@ -21,6 +21,8 @@ pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     )
 }
 
+/// Converts a string, an integer, a boolean or a list of strings to text. A list is joined by
+/// commas. Returns `None` for any other item.
 pub(super) fn text_of(item: &Item) -> Option<String> {
     if let Some(text) = item.as_str() {
         return Some(text.to_owned());
@@ -28,9 +30,10 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     if let Some(number) = item.as_integer() {
         return Some(number.to_string());
     }
-    if let Some(truth) = item.as_bool() {
-        return Some(truth.to_string());
+    if let Some(flag) = item.as_bool() {
+        return Some(flag.to_string());
     }
+
     let list: Option<Vec<&str>> = item
         .as_array()?
         .iter()
@@ -39,8 +42,8 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     Some(list?.join(","))
 }
 
-/// A configuration is the operator's own, so it may be linked; for the rest it is a file as any
-/// other.
+/// Reads a configuration file. It may be a symbolic link, because it is the operator's own. All
+/// other checks of `file::read` apply.
 pub(super) fn text_of_file(path: &Path) -> Result<String, ConfigError> {
     let refused = |error: &dyn fmt::Display| ConfigError {
         place: path.display().to_string(),
@@ -49,10 +52,11 @@ pub(super) fn text_of_file(path: &Path) -> Result<String, ConfigError> {
     let file = std::fs::canonicalize(path).map_err(|error| refused(&error))?;
     let bytes =
         file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| refused(&error))?;
+
     String::from_utf8(bytes).map_err(|error| {
-        let good = error.utf8_error().valid_up_to();
-        let text =
-            String::from_utf8_lossy(error.as_bytes().get(..good).unwrap_or_default()).into_owned();
+        let valid_bytes = error.utf8_error().valid_up_to();
+        let text = String::from_utf8_lossy(error.as_bytes().get(..valid_bytes).unwrap_or_default())
+            .into_owned();
         let (line, column) = line_and_column(&text, text.len());
         ConfigError {
             place: format!("{}:{line}:{column}", path.display()),

@@ -2,7 +2,7 @@
 //! installed. It chooses again when another release takes over. It also runs the probation (the
 //! health checks after a new release's first start), so that a new release never validates itself,
 //! and it starts the previous release when the new one keeps crashing together with its supervisor.
-//! When the way back closes, the new release becomes the launcher ([`takeover`]).
+//! When a rollback is no longer possible, the new release becomes the launcher ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -51,7 +51,8 @@ const TAKEOVER_CHECK: Duration = Duration::from_secs(1);
 const SLOT_WRITE_TRIES: u32 = 60;
 const SLOT_WRITE_PAUSE: Duration = Duration::from_secs(1);
 
-enum Outcome {
+/// What the launcher does after a release has ended.
+enum RunOutcome {
     /// The launcher exits with this status.
     Finished(u8),
     /// Another release is to start.
@@ -112,7 +113,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         .await
 }
 
-/// Like [`run`], in the place of an earlier release's launcher.
+/// Like [`run`], but continues the work of an earlier release's launcher in the same process.
 pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs) -> io::Result<u8> {
     let (supervisor, output) = (state.supervisor, state.output);
     let mut launcher = Launcher::new(arguments, state, std::env::var(handover::LISTENERS).ok())?;
@@ -168,9 +169,9 @@ impl Launcher {
                         supervisor::run(&self.arguments, &self.data, logs, &self.environment())
                             .await?;
                     if code == Exit::Switched.code() {
-                        Outcome::Next
+                        RunOutcome::Next
                     } else {
-                        Outcome::Finished(code)
+                        RunOutcome::Finished(code)
                     }
                 }
                 Choice::Slot(release) => self.run_release(&release, None).await?,
@@ -182,12 +183,12 @@ impl Launcher {
         }
     }
 
-    /// `None` if another release is to start.
-    fn exit_code_after(&mut self, outcome: &Outcome) -> Option<u8> {
+    /// Returns the launcher's exit status, or `None` if another release is to start.
+    fn exit_code_after(&mut self, outcome: &RunOutcome) -> Option<u8> {
         match outcome {
-            Outcome::Finished(code) => Some(*code),
+            RunOutcome::Finished(code) => Some(*code),
             // A stop signal may have arrived while nothing was waiting for one.
-            Outcome::Next => self.stop_requested().then_some(Exit::Ok.code()),
+            RunOutcome::Next => self.stop_requested().then_some(Exit::Ok.code()),
         }
     }
 
@@ -280,7 +281,11 @@ impl Launcher {
     }
 
     /// Runs one release to its end.
-    async fn run_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<Outcome> {
+    async fn run_release(
+        &mut self,
+        release: &str,
+        trial: Option<&Trial>,
+    ) -> io::Result<RunOutcome> {
         tracing::info!(
             release,
             "starting the release that this machine was updated to"
@@ -320,7 +325,7 @@ impl Launcher {
         mut output: StderrTail,
         release: &str,
         trial: Option<&Trial>,
-    ) -> io::Result<Outcome> {
+    ) -> io::Result<RunOutcome> {
         let began = time::mono();
         let mut beat = trial.and_then(|_trial| Beat::begin());
         let is_newer = release::is_newer(release, release::own());
@@ -338,7 +343,7 @@ impl Launcher {
                     if is_probation_over && !supervisor::is_crash(status) {
                         let code = exit_code(status);
                         self.crash_history = Lives::default();
-                        return Ok(if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) });
+                        return Ok(if code == Exit::Switched.code() { RunOutcome::Next } else { RunOutcome::Finished(code) });
                     }
 
                     let reason = output.report_crash(&self.data, release, status, uptime);
@@ -358,7 +363,7 @@ impl Launcher {
                         }
                         let code = exit_code(child.wait().await?);
                         output.wait_for_eof().await;
-                        return Ok(Outcome::Finished(code));
+                        return Ok(RunOutcome::Finished(code));
                     }
                 }
                 verdict = &mut probation_result, if !is_probation_over => {
@@ -387,7 +392,7 @@ impl Launcher {
         status: ExitStatus,
         uptime: Duration,
         reason: &str,
-    ) -> Outcome {
+    ) -> RunOutcome {
         tracing::error!(reason, "the release ended together with its supervisor");
         match self
             .crash_history
@@ -397,14 +402,14 @@ impl Launcher {
             Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
                 self.crash_history = Lives::default()
             }
-            Next::Rescue => return Outcome::Finished(exit_code(status)),
+            Next::Rescue => return RunOutcome::Finished(exit_code(status)),
         }
-        Outcome::Next
+        RunOutcome::Next
     }
 
     /// Records that the release has failed its probation or cannot be executed, so that another one
     /// starts next.
-    fn abandon_release(&self, reason: &str) -> Outcome {
+    fn abandon_release(&self, reason: &str) -> RunOutcome {
         tracing::error!(
             reason,
             "the release is given up; the one before it starts again"
@@ -414,7 +419,7 @@ impl Launcher {
         if let Err(error) = slots.write(&self.data) {
             tracing::error!(%error, "cannot record the failure; the release may be tried once more");
         }
-        Outcome::Next
+        RunOutcome::Next
     }
 
     /// Changes and persists the record of which release runs. Retries for a while, because space

@@ -146,7 +146,7 @@ impl Reloader {
                 // Ignore the validity period, because a starting node ignores it too.
                 let files = customer_cert_files(&read)?;
                 files
-                    .map(|files| certificate::customers_of_any_date(&files))
+                    .map(|files| certificate::load_customer_ignoring_dates(&files))
                     .transpose()
                     .map(drop)
                     .map_err(|error| error.to_string())
@@ -227,20 +227,20 @@ impl Reloader {
         let advertised = Vec::from_iter(self.node.configuration.now().advertised_host.clone());
         let names = [config.names(), advertised, shared].concat();
 
-        let wanted = CertificateOptions {
+        let options = CertificateOptions {
             files: customer_cert_files(config)?,
             names,
             listen: config.listen(),
         };
-        let uses_tls = wanted.listen.iter().any(|listen| listen.tls);
-        if !uses_tls && wanted.files.is_none() {
+        let uses_tls = options.listen.iter().any(|listen| listen.tls);
+        if !uses_tls && options.files.is_none() {
             return Ok(None);
         }
 
         let server_cert = self
             .node
             .certificates
-            .choose(&wanted)
+            .choose(&options)
             .map_err(|error| error.to_string())?;
         Ok(uses_tls.then_some(server_cert))
     }
@@ -265,8 +265,8 @@ impl Reloader {
         if let Some(files) =
             customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())?
         {
-            let server_cert =
-                certificate::customers_of_any_date(&files).map_err(|_unusable| reason.clone())?;
+            let server_cert = certificate::load_customer_ignoring_dates(&files)
+                .map_err(|_unusable| reason.clone())?;
             tracing::error!("{reason}; devices that check it do not connect");
             return Ok(Some(server_cert));
         }

@@ -139,18 +139,18 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
         .flatten()
         .map(|(certificate, key)| Files { certificate, key });
     let files = files.or_else(|| certificate::uploaded::files(&config.data()));
-    let server_cert = certificate::of_stopped(&config.data(), files.as_ref());
+    let server_cert = certificate::for_stopped_node(&config.data(), files.as_ref());
     let tls = server_cert
         .and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
 
-    let wanted = config.listen();
+    let configured = config.listen();
     let socket = config.control_socket();
-    let (usable, cannot): (Vec<_>, Vec<_>) = wanted
+    let (usable, unusable): (Vec<_>, Vec<_>) = configured
         .into_iter()
         .partition(|listen| !listen.tls || tls.is_some());
-    if !cannot.is_empty() {
+    if !unusable.is_empty() {
         tracing::error!(
-            ?cannot,
+            cannot = ?unusable,
             "there is no certificate: the rescue console is not served there"
         );
     }

@@ -1,5 +1,5 @@
-//! The fuzzers' targets for apps, for the rows and ids of objects, queues and files, and for what
-//! other servers and browsers send.
+//! The fuzz targets for apps, for the rows and ids of objects, queues and files, and for the input
+//! from other servers and browsers.
 
 use std::io::Read;
 
@@ -29,8 +29,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, migrate, queue};
 
-/// The bytes as a manifest, as a package, as the source map in a package, and as messages of the
-/// engine.
+/// Parses the bytes as a manifest, as a package, as the source map in a package, and as messages of
+/// the engine.
 pub fn apps(bytes: &[u8]) {
     let _any = Manifest::parse(bytes);
     let trust = TrustPolicy {
@@ -38,10 +38,12 @@ pub fn apps(bytes: &[u8]) {
         allows_unsigned: true,
     };
     let _any = Package::open(bytes.to_vec().into(), &trust);
-    // Few mutations of a package pass the checksum of gzip.
+
+    // Few mutations of a package pass the checksum of gzip, so compress the bytes here too.
     let mut packed = Vec::new();
     let _from_memory = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
     let _any = Package::open(packed.into(), &trust);
+
     ringfort_apps::fuzz_engine_output(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
         let files = [
@@ -54,11 +56,13 @@ pub fn apps(bytes: &[u8]) {
             .into();
         let _any = package::pack(&entries, None).map(|packed| Package::open(packed.into(), &trust));
     }
+
     let mut rest = bytes;
     while let Ok(Some(_)) = wire::read::<ToNode<'_>>(&mut rest, 4096) {}
 }
 
-/// Stored rows, ids and short settings. What is read is written so that it reads the same.
+/// Parses the bytes as stored rows, ids and short settings. Queue rows and job ids must survive a
+/// round trip.
 pub fn rows(bytes: &[u8]) {
     if let Some(mut row) = queue::row::Row::decode(bytes) {
         row.advance(1_800_000_000_000);
@@ -76,6 +80,7 @@ pub fn rows(bytes: &[u8]) {
         files::Row::decode(bytes),
         History::decode(bytes).map(|it| trends::find(&Merged::of(&[it]))),
     );
+
     let text = String::from_utf8_lossy(bytes);
     if let Some(written) = &JobId::parse(&text).map(|id| id.to_string()) {
         assert_eq!(
@@ -96,6 +101,7 @@ pub fn rows(bytes: &[u8]) {
         migrate::audit::record(&text),
         migrate::texts::exit_status(&text),
     );
+
     let headers =
         HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
@@ -105,8 +111,8 @@ pub fn rows(bytes: &[u8]) {
     }
 }
 
-/// What receivers, providers, devices and joining machines send, and the head of a file in a
-/// backup.
+/// Parses the bytes as the input from sink receivers, OpenID providers, devices and joining
+/// machines, and as the head of a file in a backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _any = (
@@ -124,6 +130,7 @@ pub fn answers(bytes: &[u8]) {
     let _any =
         serde_json::from_slice(bytes).map(|claims| sign_on::groups_among(&[claims], "realm.roles"));
     let _any = IdToken::parse(&text);
+
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let names = ["authorization", "proxy-status", "digest"].map(HeaderName::from_static);
         let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
@@ -144,7 +151,7 @@ pub fn answers(bytes: &[u8]) {
     assert!(wait.is_none_or(|wait| wait.as_secs() <= 3600));
 }
 
-/// A search in the manual, which needs no sign-in.
+/// Searches the manual for the bytes. Anybody can do that without signing in.
 pub fn search(bytes: &[u8]) {
     let query = &String::from_utf8_lossy(bytes);
     let visit = Visit {

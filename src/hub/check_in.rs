@@ -24,16 +24,18 @@ use ringfort_runtime::worker;
 
 const TICK: Duration = Duration::from_secs(2);
 /// A starting machine waits this long for its peers, or it would report them as down.
-const MEET_TIMEOUT: Duration = Duration::from_secs(20);
-const SPACING_MS: u64 = 60_000;
+const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The least time before a change causes an early check-in with the server.
+const SERVER_SPACING_MS: u64 = 60_000;
+/// The least time before a new alarm causes an early mail.
 const MAIL_SPACING_MS: u64 = 3_600_000;
 /// No mail leaves and the list is not read this soon after a start, so that restarts do not
 /// multiply them.
 const DAILY_FIRST_MS: u64 = 10 * 60_000;
 
-/// What the vendor should learn before the next regular check-in.
+/// The values whose change the vendor should learn of before the next regular check-in.
 #[derive(PartialEq, Eq)]
-struct Watched {
+struct WatchedState {
     alarms: BTreeSet<Code>,
     machines_up: usize,
     app_revision: u64,
@@ -42,11 +44,11 @@ struct Watched {
     details: CheckInDetails,
 }
 
-/// The state of the loop, which begins anew with other settings.
+/// The state of the check-in loop. It is reset when the route to the vendor changes.
 struct Timers {
-    /// Of the hub, or else of the list of releases.
+    /// The schedule for contacting the hub, or else for reading the list of releases.
     server: Schedule,
-    reported: Option<Watched>,
+    reported: Option<WatchedState>,
     mail: Schedule,
     mailed_alarms: BTreeSet<Code>,
     /// The delay of the first mail, and of the first read of the list.
@@ -81,7 +83,7 @@ impl Hub {
             };
             while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
                 self.save().await;
-                Box::pin(self.step(&mut timers, begun)).await;
+                Box::pin(self.check_in_if_due(&mut timers, begun)).await;
                 if !self.pause().await {
                     return;
                 }
@@ -119,8 +121,8 @@ impl Hub {
         result.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}")))
     }
 
-    /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the
-    /// hub must not take it for the trial of an offer.
+    /// Fetches the current request and offers from the hub, or else from the list of releases. This
+    /// installs nothing, so the hub must not count it as the trial of an offer.
     pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
         let result = self
             .contact_server(
@@ -138,8 +140,8 @@ impl Hub {
         result.map(drop)
     }
 
-    /// Asks again what the update window may install. Otherwise the hub could respond with a
-    /// version that is on trial.
+    /// Fetches the offers that the update window may install. Without `installs_now`, the hub could
+    /// respond with a version that is on trial.
     pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, String> {
         self.contact_server(
             &self.configuration.now(),
@@ -165,11 +167,12 @@ impl Hub {
         }
     }
 
-    /// The first fit machine checks in. While its check-ins keep failing, the next one tries too.
+    /// Whether this machine checks in for the cluster. The first live member does. While its
+    /// check-ins keep failing, the next one tries too.
     fn is_sender(&self) -> bool {
         let reached = self.cluster.live_members();
         let state = self.control.state();
-        let has_met_all = state
+        let has_reached_all = state
             .members
             .keys()
             .all(|node| state.member(*node).is_none() || reached.contains(node));
@@ -177,12 +180,13 @@ impl Hub {
         let mut earlier = reached
             .iter()
             .take_while(|node| **node != self.cluster.who.node);
-        (has_met_all || self.cluster.started.elapsed() >= MEET_TIMEOUT)
+        (has_reached_all || self.cluster.started.elapsed() >= PEER_WAIT_TIMEOUT)
             && self.control.check_membership().is_ok()
             && earlier.all(|node| self.cluster.has_alarm(*node, Code::CheckInFailing))
     }
 
-    async fn step(self: &Arc<Self>, timers: &mut Timers, begun: Instant) {
+    /// Mails the summary and contacts the server, each if its schedule is due.
+    async fn check_in_if_due(self: &Arc<Self>, timers: &mut Timers, begun: Instant) {
         let now_ms = || time::millis(begun.elapsed());
         let settings = self.configuration.now();
         let every_ms = time::millis(settings.hub.every);
@@ -230,7 +234,7 @@ impl Hub {
             Pace {
                 every_ms,
                 first_ms,
-                spacing_ms: SPACING_MS,
+                spacing_ms: SERVER_SPACING_MS,
             },
             has_changed,
             now_ms(),
@@ -258,7 +262,8 @@ impl Hub {
         }
     }
 
-    /// A transfer can take an hour, in which the check-ins must go on.
+    /// Installs offers and decides requests in a separate task, because a transfer can take an hour
+    /// and the check-ins must continue meanwhile.
     fn act_in_background(self: &Arc<Self>, offers: Vec<Offer>) {
         let Ok(acting) = Arc::clone(&self.acting).try_lock_owned() else {
             return;
@@ -267,15 +272,15 @@ impl Hub {
         let this = Arc::clone(self);
         worker::spawn("acting on a check-in", async move {
             let _acting = acting;
-            // First the offer, because the vendor's response holds only for a moment.
+            // The offer comes first, because the vendor's response is valid only for a moment.
             Box::pin(this.install_automatically(&offers)).await;
             Box::pin(this.decide_automatically()).await;
         });
     }
 
-    fn watched(&self) -> Watched {
+    fn watched(&self) -> WatchedState {
         let state = self.control.state();
-        Watched {
+        WatchedState {
             alarms: self.alarms.list().iter().map(|alarm| alarm.code).collect(),
             machines_up: self.cluster.reached().len(),
             app_revision: state.sections.app.revision,
@@ -337,13 +342,14 @@ impl Hub {
         result
     }
 
-    /// Returns the offers in the response.
+    /// Checks in with the hub or reads the list of releases, stores the response, and returns its
+    /// offers.
     async fn contact_server(
         &self,
         settings: &Settings,
         details: CheckInDetails,
     ) -> Result<Vec<Offer>, String> {
-        let _alone = self.checking_in.lock().await;
+        let _checking_in = self.checking_in.lock().await;
         let origin = ledger::origin(settings);
 
         let request: Box<dyn FnOnce() -> Result<HubResponse, String> + Send> =
@@ -437,8 +443,8 @@ impl Hub {
     }
 }
 
-/// Whether check-ins go the same way with both settings. After an admin's fix, the next one must
-/// not wait for a backoff.
+/// Whether both settings send check-ins by the same route. If not, the schedules are reset, so that
+/// the check-in after an admin's fix does not wait for a backoff.
 fn is_same_route(one: &Settings, other: &Settings) -> bool {
     (&one.hub.client, &one.hub.mail_to, &one.vendor)
         == (&other.hub.client, &other.hub.mail_to, &other.vendor)

@@ -26,7 +26,7 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Twice the requests of a day, each with its decision.
+/// The limit on unsaved commands: twice the requests of a day, each with its decision.
 const UNSAVED_MAX: usize = 64;
 /// Check-ins must fail for this many intervals to raise the alarm. A vendor's brief outage is no
 /// concern of a site.
@@ -37,11 +37,11 @@ const ALARM_INTERVALS: u32 = 4;
 #[serde(default)]
 pub struct LastCheckIn {
     pub(crate) machine: String,
-    /// The server that all of this is about.
+    /// The server and the mail address to which this record applies.
     origin: String,
     pub(crate) at_ms: Option<u64>,
     pub(crate) succeeded_ms: Option<u64>,
-    /// That of the server, or else that of the mail.
+    /// The failure of the server's check-in, or else that of the mail.
     pub(crate) failure: Option<String>,
     /// A site may mail its summary and read the list, and the success of one must not hide the
     /// failure of the other.
@@ -49,9 +49,9 @@ pub struct LastCheckIn {
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
     server_failure: Option<String>,
-    /// Why the open request's bundle has not left by itself.
+    /// Why the bundle for the open request was not uploaded automatically.
     pub(crate) upload_failure: Option<String>,
-    /// At most one of each kind.
+    /// The offers that were not installed, at most one of each kind.
     pub(crate) refusals: Vec<OfferRefusal>,
 }
 
@@ -69,8 +69,8 @@ pub(crate) struct OfferRefusal {
     pub(crate) offer: Offer,
     pub(crate) at_ms: u64,
     pub(crate) why: String,
-    /// Set if the file is valid, but an admin must install it: the app's revision for which that
-    /// holds.
+    /// Set if the file is valid but an admin must install it. It is the app's revision at which
+    /// that was decided.
     pub(crate) needs_admin_at: Option<u64>,
 }
 
@@ -118,8 +118,8 @@ impl Ledger {
         }
     }
 
-    /// The state with this machine's unsaved changes. What came from a server that is no longer set
-    /// has no effect.
+    /// The state with this machine's unsaved changes. Requests and offers from a server that is no
+    /// longer configured have no effect.
     pub(crate) fn state(&self) -> HubState {
         let mut state = self.stored_and_unsaved();
         if state.origin != origin(&self.configuration.now()) {
@@ -150,7 +150,7 @@ impl Ledger {
 
     /// Proposes the unsaved commands in order.
     pub(crate) async fn save(&self) {
-        let _alone = self.saving.lock().await;
+        let _saving = self.saving.lock().await;
         loop {
             let Some(command) = self.unsaved.lock().first().cloned() else {
                 return;
@@ -174,7 +174,7 @@ impl Ledger {
         self.update(|last| last.clone())
     }
 
-    /// That of each machine that responds, beginning with this one.
+    /// Collects the last check-in of each machine that responds, beginning with this one.
     pub(crate) async fn last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
         self.cluster
             .ask_all(Question::CheckIn, DIAGNOSIS_TIMEOUT, async {
@@ -194,7 +194,9 @@ impl Ledger {
                 Route::Server => &mut last.server_failure,
                 Route::Mail => &mut last.mail_failure,
             };
-            if let Some(why) = failure.as_ref().filter(|_| failure != *recorded) {
+            if let Some(why) = &failure
+                && failure != *recorded
+            {
                 tracing::warn!(why, "a check-in with the vendor failed");
             }
             *recorded = failure;
@@ -204,11 +206,9 @@ impl Ledger {
                 .clone()
                 .or_else(|| last.mail_failure.clone());
             last.at_ms = Some(now_ms);
-            last.succeeded_ms = if last.failure.is_some() {
-                last.succeeded_ms
-            } else {
-                Some(now_ms)
-            };
+            if last.failure.is_none() {
+                last.succeeded_ms = Some(now_ms);
+            }
             last.failure.is_some()
         });
 
@@ -221,7 +221,8 @@ impl Ledger {
         *self.failing_since.lock() = None;
     }
 
-    /// Changes this machine's record, which begins anew for another server.
+    /// Changes this machine's record. The record is reset first if the server or the mail address
+    /// has changed.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
         let settings = self.configuration.now();
         let origin = format!(
@@ -289,12 +290,10 @@ impl Subsystem for Ledger {
                 to_do,
             )
         };
-        Vec::from_iter(
-            self.last_check_in()
-                .failure
-                .filter(|_| is_lasting)
-                .map(finding),
-        )
+        match self.last_check_in().failure {
+            Some(why) if is_lasting => vec![finding(why)],
+            Some(_) | None => Vec::new(),
+        }
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

@@ -34,6 +34,7 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::stopping::Stopping;
 
+/// Checks in with the vendor, and acts on its requests and offers.
 pub struct Hub {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -53,8 +54,8 @@ pub struct Hub {
     deciding: tokio::sync::Mutex<()>,
     /// Held while this machine installs an offer or decides a request by itself.
     acting: Arc<tokio::sync::Mutex<()>>,
-    /// When this machine has uploaded without a decision. A failed upload counts, because the hub
-    /// may have read it.
+    /// The times of this machine's automatic uploads. A failed upload counts, because the hub may
+    /// have read it.
     automatic_uploads: Mutex<Vec<Instant>>,
     /// Whether the last summary had the verdict `failing`, which can end without a change of any
     /// alarm.

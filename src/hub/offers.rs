@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::ledger::OfferRefusal;
 use crate::{Hub, automatic};
 use ringfort_admin::update::view::UpdateView;
-use ringfort_admin::update::{Download, Expected, Order};
+use ringfort_admin::update::{Download, ExpectedRelease, Order};
 use ringfort_apps::deploy::{ApplyOptions, Plan, Review};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::message::without_outcome;
@@ -29,16 +29,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::Channel;
 use ringfort_runtime::worker;
 
-/// The window retries a refused file after this many intervals, because a key or the line may have
-/// been fixed.
+/// The update window retries a refused file after this many check-in intervals, because a key or
+/// the network may have been fixed.
 const RETRY_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// How far an offer is taken.
+/// What an admin does with an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// Downloads and verifies it. A release then waits for `update resume`, and a package has its
-    /// plan.
+pub enum OfferAction {
+    /// Downloads and verifies the offer. A release then waits for `update resume`, and for a
+    /// package the plan is returned.
     Check,
     Install,
 }
@@ -47,20 +47,20 @@ pub enum Step {
 pub struct TakenOffer {
     /// For a package: what it would change, or has changed.
     pub plan: Option<Plan>,
-    /// For a release.
+    /// For a release: the state of its update.
     pub update: Option<UpdateView>,
-    /// Of the offered file; null for a release in the list of `update_url`.
+    /// The digest of the offered file; null for a release in the list of `update_url`.
     pub sha256: Option<String>,
 }
 
 impl Hub {
-    /// Takes the vendor's current offer. With `sha256` or `version`, it refuses any other than the
-    /// admin has seen.
+    /// Checks or installs the vendor's current offer. If `sha256` or `version` is given, an offer
+    /// that differs from what the admin has seen is refused.
     pub async fn take_offer(
         self: &Arc<Self>,
         caller: &Caller,
         kind: OfferKind,
-        step: Step,
+        action: OfferAction,
         (version, sha256): (Option<&str>, Option<&str>),
     ) -> Result<TakenOffer, NodeError> {
         let offer = self.current_offer(kind).await?;
@@ -68,6 +68,7 @@ impl Hub {
             Reason::NotFound.because("the vendor offers no such update to this site now")
         })?;
         let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
+
         if version.is_some_and(|it| it != offer.id.version)
             || sha256.is_some_and(|it| Some(it) != digest.as_deref())
         {
@@ -78,7 +79,7 @@ impl Hub {
 
         let (hub, caller) = (Arc::clone(self), caller.clone());
         worker::complete("taking an offer", async move {
-            hub.take(&caller, offer, step, digest).await
+            hub.take(&caller, offer, action, digest).await
         })
         .await
     }
@@ -87,12 +88,12 @@ impl Hub {
         &self,
         caller: &Caller,
         offer: Offer,
-        step: Step,
+        action: OfferAction,
         digest: Option<String>,
     ) -> Result<TakenOffer, NodeError> {
         let taken = match offer.id.kind {
             OfferKind::Release => {
-                let update = self.take_release(caller, &offer, step).await;
+                let update = self.take_release(caller, &offer, action).await;
                 update.map(|update| TakenOffer {
                     plan: None,
                     update: Some(update),
@@ -100,7 +101,7 @@ impl Hub {
                 })
             }
             OfferKind::App => {
-                let plan = self.take_package(caller, &offer, step).await;
+                let plan = self.take_package(caller, &offer, action).await;
                 plan.map(|plan| TakenOffer {
                     plan: Some(plan),
                     update: None,
@@ -244,8 +245,8 @@ impl Hub {
         state.install_obstacle(now_ms)
     }
 
-    /// One attempt in an interval, so that a hub with ever new offers causes no stream of
-    /// downloads.
+    /// Whether the update window may try an installation now. It tries once per interval, so that a
+    /// hub with ever new offers causes no stream of downloads.
     pub(crate) fn may_try_install(&self) -> bool {
         self.last_install
             .lock()
@@ -318,7 +319,8 @@ impl Hub {
         Ok(())
     }
 
-    /// A download can outlast the offer, the window, or the cluster's health.
+    /// Checks the offer and the update window again, because during a download the offer can be
+    /// withdrawn, the window can close, or the cluster can become unhealthy.
     async fn recheck(&self, offer: &Offer) -> Result<(), NodeError> {
         let offers = self
             .refresh_for_window()
@@ -331,23 +333,23 @@ impl Hub {
             return Err(withdrawn());
         }
 
-        let refuse = |what| {
-            Err(NodeError::Unsuitable(format!(
+        match self.window_obstacle() {
+            Some(what) => Err(NodeError::Unsuitable(format!(
                 "after the download, the update window waits for {what}"
-            )))
-        };
-        self.window_obstacle().map_or(Ok(()), refuse)
+            ))),
+            None => Ok(()),
+        }
     }
 
     async fn take_release(
         &self,
         caller: &Caller,
         offer: &Offer,
-        step: Step,
+        action: OfferAction,
     ) -> Result<UpdateView, NodeError> {
         let preview = self.download_release(offer).await?;
-        match step {
-            Step::Check => {
+        match action {
+            OfferAction::Check => {
                 let origin = offer
                     .file
                     .as_ref()
@@ -356,7 +358,7 @@ impl Hub {
                     .await_confirmation(caller, preview, origin)
                     .await
             }
-            Step::Install => {
+            OfferAction::Install => {
                 self.confirm_after_download(offer).await?;
                 self.updates.begin(caller, preview).await
             }
@@ -367,12 +369,12 @@ impl Hub {
         &self,
         caller: &Caller,
         offer: &Offer,
-        step: Step,
+        action: OfferAction,
     ) -> Result<Plan, NodeError> {
         let review = self.download_package(offer).await?;
-        match step {
-            Step::Check => Ok(review.plan),
-            Step::Install => {
+        match action {
+            OfferAction::Check => Ok(review.plan),
+            OfferAction::Install => {
                 self.confirm_after_download(offer).await?;
                 self.deploy(caller, review).await
             }
@@ -419,7 +421,7 @@ impl Hub {
             _ => return Err(withdrawn()),
         };
 
-        let expected = Expected {
+        let expected = ExpectedRelease {
             release: offer.id.version.clone(),
             sha256: offer.file.as_ref().map(|it| it.sha256),
         };
@@ -437,6 +439,7 @@ impl Hub {
             .zip(self.configuration.now().hub.client.clone())
             .ok_or_else(withdrawn)?;
         let data = self.disk.dir().to_owned();
+
         let download = move || {
             let downloaded =
                 client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
@@ -483,7 +486,8 @@ impl Hub {
             .into())
     }
 
-    /// An admin's successful check does not change whether the window may install the offer.
+    /// Records or clears the refusal of an offer. A success keeps a refusal that demands an admin,
+    /// because an admin's check does not change whether the window may install the offer.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),
@@ -509,7 +513,8 @@ impl Hub {
 }
 
 impl OfferRefusal {
-    /// New notes do not make it another offer, but a new file does.
+    /// Whether this refusal concerns `offer`. New notes do not make it another offer, but a new
+    /// file does.
     pub(crate) fn is_about(&self, offer: &Offer) -> bool {
         self.offer.id == offer.id && self.offer.file == offer.file
     }

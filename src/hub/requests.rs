@@ -26,7 +26,7 @@ impl Hub {
     ) -> Result<(), NodeError> {
         let bundle = self.bundles.get(bundle)?;
         // The vendor may have withdrawn the request since the last check-in. If the hub is down,
-        // the upload says so.
+        // the upload reports that.
         let _unreachable = Box::pin(self.refresh(&self.configuration.now())).await;
 
         self.upload(caller, request, bundle, RequestStatus::Sent)
@@ -92,7 +92,7 @@ impl Hub {
 
         let caller = automatic("hub_bundles = always");
         let bundle = self.bundles.make(&caller, BundleOptions::default()).await?;
-        // Making it takes a while, in which an admin may have changed the settings.
+        // Making the bundle takes a while, in which an admin may have changed the settings.
         if !bundle.view.encrypted || !self.has_current_consent().await? {
             return Ok(());
         }
@@ -100,8 +100,8 @@ impl Hub {
             .await
     }
 
-    /// Only a majority knows whether an admin has withdrawn the consent while this machine was
-    /// away.
+    /// Whether `hub_bundles` is still `always`. It needs a majority, because an admin may have
+    /// withdrawn the consent while this machine was unreachable.
     async fn has_current_consent(&self) -> Result<bool, NodeError> {
         let why =
             "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
@@ -122,7 +122,7 @@ impl Hub {
         bundle: Arc<Bundle>,
         status: RequestStatus,
     ) -> Result<(), NodeError> {
-        let _alone = self.deciding.lock().await;
+        let _deciding = self.deciding.lock().await;
         let client = self.configuration.now().hub.client.clone();
         self.check_open(request).await?;
         let client = client.ok_or_else(|| Reason::Conflict.because("`hub_url` names no server"))?;
@@ -170,7 +170,7 @@ impl Hub {
     }
 
     async fn record_decline(&self, caller: &Caller, request: &str) -> Result<(), NodeError> {
-        let _alone = self.deciding.lock().await;
+        let _deciding = self.deciding.lock().await;
         self.check_open(request).await?;
 
         self.ledger
@@ -211,8 +211,8 @@ impl Hub {
         }
     }
 
-    /// Tells the hub at once, because without a majority the machine that checks in does not learn
-    /// of the decision.
+    /// Reports a decision to the hub at once, because without a majority the machine that checks in
+    /// does not learn of it.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {

@@ -65,7 +65,7 @@ pub struct OfferView {
     pub running: Option<String>,
     /// The vendor's text.
     pub notes: String,
-    /// Of the file; null for a release in the list of `update_url`.
+    /// The digest of the offered file; null for a release in the list of `update_url`.
     pub sha256: Option<String>,
     /// Whether it is higher than the running version. Any other cannot be installed.
     pub is_upgrade: bool,
@@ -73,7 +73,8 @@ pub struct OfferView {
     pub problem: Option<String>,
 }
 
-/// What waits for an admin. It comes from this machine's memory, so a page can show it at no cost.
+/// The request and offers that wait for an admin. They come from this machine's memory, so a page
+/// can show them at no cost.
 #[derive(Debug, Clone, Default)]
 pub struct Pending {
     pub has_request: bool,
@@ -121,9 +122,11 @@ impl Hub {
             reason: record.request.reason.clone(),
             received: time::rfc3339(record.received_ms),
             status: record.status_at(now_ms),
-            problem: upload_failure
-                .clone()
-                .filter(|_| record.status_at(now_ms) == RequestStatus::Open),
+            problem: if record.status_at(now_ms) == RequestStatus::Open {
+                upload_failure.clone()
+            } else {
+                None
+            },
         };
 
         let refusals = Vec::from_iter(machines.iter().flat_map(|last| &last.refusals));
@@ -149,9 +152,11 @@ impl Hub {
             every_s: settings.hub.every.as_secs(),
             consent: settings.hub.consent,
             update_window: window.map(|(_, text)| text.clone()),
-            window_waits_for: window
-                .and_then(|_| self.window_obstacle())
-                .map(str::to_owned),
+            window_waits_for: if window.is_some() {
+                self.window_obstacle().map(str::to_owned)
+            } else {
+                None
+            },
             last_check_in,
             last_success: machines
                 .iter()

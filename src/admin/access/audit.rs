@@ -24,7 +24,7 @@ impl From<Anchor> for AuditPosition {
     }
 }
 
-/// Entries of a chain, oldest first.
+/// A page of entries of an audit chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
     /// The kept entries begin after this one. Older ones were discarded.
@@ -37,11 +37,13 @@ pub struct AuditPage {
 }
 
 impl Access {
+    /// Returns up to `limit` entries of `chain` that follow the entry numbered `after`.
     pub fn audit(&self, chain: Chain, after: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
         let log = state.audit_chain(chain);
         let anchor = log.anchor();
         let head = log.head();
+
         let entries: Vec<AuditEntryView> = log
             .entries_after(after)
             .take(limit)
@@ -51,6 +53,7 @@ impl Access {
             .last()
             .map(|last| last.seq)
             .filter(|seq| *seq < head.seq);
+
         AuditPage {
             anchor: anchor.into(),
             entries,
@@ -60,7 +63,7 @@ impl Access {
     }
 
     /// Whether the hashes of a whole chain verify.
-    pub fn audit_holds(&self, chain: Chain) -> bool {
+    pub fn is_audit_intact(&self, chain: Chain) -> bool {
         self.control.state().audit_chain(chain).verify().is_ok()
     }
 }

@@ -36,6 +36,7 @@ use ringfort_store::identity::{Identity, IdentityError, server};
 /// Limit on the names and addresses in a certificate. A container host has dozens, and every
 /// handshake carries them all.
 const SERVER_NAMES_MAX: usize = 64;
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateOptions {
     /// The customer's own certificate.
@@ -95,31 +96,40 @@ impl Certificates {
     /// Blocks.
     pub fn choose(
         &self,
-        wanted: &CertificateOptions,
+        options: &CertificateOptions,
     ) -> Result<ServerCertificate, CertificateError> {
-        match &wanted.files {
-            Some(files) => customers(files),
-            None => self.own(wanted),
+        match &options.files {
+            Some(files) => load_customer(files),
+            None => self.own_certificate(options),
         }
     }
 
-    fn own(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
+    /// Returns the stored certificate if it has the right names and more than a third of its
+    /// validity left. Otherwise issues a new one.
+    fn own_certificate(
+        &self,
+        options: &CertificateOptions,
+    ) -> Result<ServerCertificate, CertificateError> {
         let dir = self.disk.dir().join("identity");
-        let names = self.names(wanted);
+        let names = self.names(options);
         let now_ms = WallTime::now().as_millis();
-        if let Some(shown) = self.issued(&server::read(&dir)?.unwrap_or_default(), now_ms) {
-            let same_names = shown
+
+        if let Some(server_cert) =
+            self.parse_issued(&server::read(&dir)?.unwrap_or_default(), now_ms)
+        {
+            let same_names = server_cert
                 .certified
                 .end_entity_cert()
                 .is_ok_and(|der| server::is_for(der, &names));
-            let left_ms = shown.view.not_after_ms.saturating_sub(now_ms);
+            let left_ms = server_cert.view.not_after_ms.saturating_sub(now_ms);
             if same_names && left_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
-                return Ok(shown);
+                return Ok(server_cert);
             }
         }
+
         let pem = server::issue(&dir, &self.identity, &names, now_ms)?;
         tracing::info!(?names, "a server certificate was issued");
-        self.issued(&pem, now_ms)
+        self.parse_issued(&pem, now_ms)
             .ok_or_else(|| CertificateError::Unfit {
                 path: dir.join("ca.key"),
                 reason: "does not belong to ca.pem beside it; restore identity/ from a backup"
@@ -128,18 +138,20 @@ impl Certificates {
     }
 
     /// The names and addresses of this node, the most certain first, up to [`SERVER_NAMES_MAX`].
-    fn names(&self, wanted: &CertificateOptions) -> Vec<String> {
+    fn names(&self, options: &CertificateOptions) -> Vec<String> {
         let host = rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned();
-        let given = wanted.names.iter().map(String::as_str);
-        let words = ["localhost", "127.0.0.1", "::1"]
+
+        let configured = options.names.iter().map(String::as_str);
+        let known_names = ["localhost", "127.0.0.1", "::1"]
             .into_iter()
-            .chain(given)
+            .chain(configured)
             .chain([&*host, &*self.cluster.who.name]);
-        let mut names: Vec<String> = words.map(canonical).collect();
-        for address in wanted
+        let mut names: Vec<String> = known_names.map(canonical).collect();
+
+        for address in options
             .listen
             .iter()
             .filter(|listen| listen.tls)
@@ -147,12 +159,13 @@ impl Certificates {
         {
             if address.is_unspecified() {
                 let all = interfaces::addresses().into_iter();
-                let reached = all.filter(|found| address.is_ipv6() || found.is_ipv4());
-                names.extend(reached.map(|found| found.to_string()));
+                let listening = all.filter(|found| address.is_ipv6() || found.is_ipv4());
+                names.extend(listening.map(|found| found.to_string()));
             } else {
                 names.push(address.to_string());
             }
         }
+
         let mut seen = BTreeSet::new();
         names.retain(|name| {
             ServerName::try_from(name.as_str()).is_ok() && seen.insert(name.clone())
@@ -165,37 +178,42 @@ impl Certificates {
     /// outdated, so it is a fallback for when no new one can be issued.
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
-        self.issued(&pem, WallTime::now().as_millis())
+        self.parse_issued(&pem, WallTime::now().as_millis())
     }
 
-    fn issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
-        let shown = parse(pem, pem, OWN).ok()?;
+    /// Parses a certificate with its key. Returns `None` unless the current authority has signed it
+    /// and it is valid at `now_ms`.
+    fn parse_issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
+        let server_cert = parse(pem, pem, OWN).ok()?;
+
         let mut roots = RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?)
             .ok()?;
-        let parsed = ParsedCertificate::try_from(shown.certified.end_entity_cert().ok()?).ok()?;
+
+        let parsed =
+            ParsedCertificate::try_from(server_cert.certified.end_entity_cert().ok()?).ok()?;
         let algorithms = ringfort_net::tls::provider()
             .signature_verification_algorithms
             .all;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
-        let good = rustls::client::verify_server_cert_signed_by_trust_anchor(
+        let verified = rustls::client::verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &roots,
             &[],
             now,
             algorithms,
         );
-        good.is_ok().then_some(shown)
+        verified.is_ok().then_some(server_cert)
     }
 }
 
 /// The certificate for a node that is not running: the customer's, else the last issued one, even
 /// if that has expired. For someone who must inspect a failing node, a browser warning is better
 /// than no access.
-pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
+pub fn for_stopped_node(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
     let given = files.and_then(|files| {
-        customers(files)
+        load_customer(files)
             .inspect_err(|error| tracing::error!(%error, "certificate"))
             .ok()
     });
@@ -212,8 +230,8 @@ fn canonical(name: &str) -> String {
 }
 
 /// The customer's certificate, if it is valid now.
-pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
-    let shown = customers_of_any_date(files)?;
+pub fn load_customer(files: &Files) -> Result<ServerCertificate, CertificateError> {
+    let server_cert = load_customer_ignoring_dates(files)?;
     let now_ms = WallTime::now().as_millis();
     let unfit = |reason| {
         Err(CertificateError::Unfit {
@@ -221,37 +239,35 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
             reason,
         })
     };
-    if now_ms > shown.view.not_after_ms {
+
+    if now_ms > server_cert.view.not_after_ms {
         return unfit(format!(
             "is out of date since {}; get a new one",
-            time::rfc3339(shown.view.not_after_ms)
+            time::rfc3339(server_cert.view.not_after_ms)
         ));
     }
-    if now_ms < shown.view.not_before_ms {
-        let from = time::rfc3339(shown.view.not_before_ms);
+    if now_ms < server_cert.view.not_before_ms {
+        let from = time::rfc3339(server_cert.view.not_before_ms);
         return unfit(format!(
             "is valid from {from} only, and this machine's clock says {}",
             time::rfc3339(now_ms)
         ));
     }
-    Ok(shown)
+    Ok(server_cert)
 }
 
-/// Like [`customers`], but ignores the dates. A machine must still serve after a restart with an
-/// expired certificate or a wrong clock.
-pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
+/// Like [`load_customer`], but ignores the dates. A machine must still serve after a restart with
+/// an expired certificate or a wrong clock.
+pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
-    parse(
-        &certificate,
-        &key,
-        if uploaded::is_it(files) {
-            UPLOADED
-        } else {
-            FILE
-        },
-    )
-    .map_err(|unfit| {
+    let origin = if uploaded::is_uploaded(files) {
+        UPLOADED
+    } else {
+        FILE
+    };
+
+    parse(&certificate, &key, origin).map_err(|unfit| {
         let (path, reason) = match unfit {
             InvalidFile::Certificate(reason) => (&files.certificate, reason),
             InvalidFile::Key(reason) => (&files.key, reason),
@@ -284,6 +300,7 @@ fn parse(
     let facts = facts.ok_or_else(|| {
         InvalidFile::Certificate("holds a certificate that cannot be read".to_owned())
     })?;
+
     let Facts {
         issuer,
         mut names,
@@ -301,6 +318,7 @@ fn parse(
         not_after_ms,
         fingerprint: fingerprint(first),
     };
+
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         InvalidFile::Key(format!(
             "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"
@@ -318,6 +336,7 @@ fn parse(
                 format!("cannot be used: {error}")
             })
         })?;
+
     Ok(ServerCertificate {
         certified: Arc::new(certified),
         view,

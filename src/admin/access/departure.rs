@@ -1,5 +1,5 @@
-//! Deletes the authority's key when this node has left its cluster or was removed, and remembers
-//! that over restarts.
+//! Deletes the authority's key when this node has left its cluster or was removed, and records the
+//! departure on disk so that it survives a restart.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -14,12 +14,12 @@ use ringfort_store::identity::removed;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node that was recovered by mistake tells the healthy majority that it is removed. So a peer's
-/// claim destroys the key only after this long without a control group.
+/// A node that was recovered by mistake reports to the healthy majority that it has been removed.
+/// So a peer's claim of a removal destroys the key only after this long without a control group.
 const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with a leader can outlast a real removal by a moment. Contact this long after a peer's
-/// claim refutes it.
+/// Contact with a leader can continue for a moment after a real removal. Only contact at least this
+/// long after a peer's claim refutes the claim.
 const REFUTED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
@@ -29,12 +29,13 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
         .unwrap_or_default()
 }
 
-/// Runs until the node stops.
+/// Waits for this node's departure and records it. Runs until the node stops.
 pub async fn watch(identity_files: Arc<IdentityFiles>) {
-    let mut moved = identity_files.control.watch_index();
+    let mut index_changes = identity_files.control.watch_index();
     let mut warned = false;
     let mut claimed_at = None;
     let mut is_refuted = false;
+
     loop {
         if identity_files.control.departure_reason.get().is_some() {
             is_refuted |= refutes(
@@ -42,8 +43,9 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
                 claimed_at.get_or_insert_with(time::mono).elapsed(),
             );
         }
+
         if let Some(reason) = confirmed_reason(&identity_files, is_refuted) {
-            match mark(
+            match mark_removed(
                 &identity_files,
                 identity_files
                     .control
@@ -61,15 +63,17 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
                 }
             }
         }
-        // Checked last, because operators stop a node right after it has left.
+
+        // The stop is checked last, because operators stop a node right after it has left.
         if identity_files.stopping.has_begun() {
             return;
         }
         tokio::select! {
             () = identity_files.stopping.begun() => {}
-            _changed = tokio::time::timeout(CHECK_EVERY, moved.changed()) => {}
+            _changed = tokio::time::timeout(CHECK_EVERY, index_changes.changed()) => {}
         }
     }
+
     tracing::info!(
         "this machine is no longer in the cluster; it has deleted the authority's key and accepts no token"
     );
@@ -80,27 +84,29 @@ fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
     contact_age.is_some_and(|age| age + REFUTED_AFTER <= claim_age)
 }
 
+/// Returns the reason for this node's departure, once it is certain enough to delete the key.
 fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<String> {
     let state = identity_files.control.state();
     let me = state.members.get(&identity_files.cluster.who.node);
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
-    let claim = identity_files
-        .control
-        .departure_reason
-        .get()
-        .filter(|_| !is_refuted)?;
-    let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
-    (expected
+
+    let claim = identity_files.control.departure_reason.get()?;
+    if is_refuted {
+        return None;
+    }
+
+    let is_leaving = me.is_some_and(|me| me.state == MemberState::Leaving);
+    let is_confirmed = is_leaving
         || identity_files
             .control
             .age()
-            .is_some_and(|age| age >= WITHOUT_CONTROL_MIN))
-    .then(|| claim.clone())
+            .is_some_and(|age| age >= WITHOUT_CONTROL_MIN);
+    is_confirmed.then(|| claim.clone())
 }
 
-async fn mark(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
+async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let dir = identity_files.disk.dir().join("identity");
     let doing = "marking this machine as removed";
     worker::block(doing, move || {

@@ -16,11 +16,12 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// A browser follows a redirect at once, and a result may hold a secret.
+/// How long a result is kept. It is short, because a browser follows a redirect at once and a
+/// result may hold a secret.
 const LIFETIME: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
-/// A response that comes later is lost with its page, so this is longer than for other answers from
-/// memory.
+/// The timeout for fetching a result from another node. It is longer than that of other requests
+/// that are served from memory, because a late response loses the page.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct FormResults {

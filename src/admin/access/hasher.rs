@@ -11,29 +11,29 @@ use ringfort_base::rng;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
+/// The limit on concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
 const PASSWORD_HASHES_MAX: usize = 2;
-/// Queued hashes: about a second of work. Further requests get 503. It exceeds the free attempts of
-/// an address, so that one address cannot fill the queue.
+/// The limit on queued hashes, about a second of work. Further requests get 503. It exceeds the
+/// free attempts of an address, so that one address cannot fill the queue.
 const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
 /// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a
 /// known one.
-const NOBODYS: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 pub struct Hasher {
     /// Counts both running and queued hashes.
-    places: Arc<Semaphore>,
-    working: Arc<Semaphore>,
+    admitted: Arc<Semaphore>,
+    running: Arc<Semaphore>,
 }
 
 impl Default for Hasher {
     fn default() -> Self {
         Self {
-            places: Arc::new(Semaphore::new(
+            admitted: Arc::new(Semaphore::new(
                 PASSWORD_HASHES_MAX + PASSWORD_HASHES_WAITING_MAX,
             )),
-            working: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
+            running: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
         }
     }
 }
@@ -45,7 +45,7 @@ impl Hasher {
             .await
     }
 
-    /// Without a hash, returns false after the same time.
+    /// Checks a password against its hash. Without a hash, it takes equally long and returns false.
     pub async fn verify(
         &self,
         password: Redacted<String>,
@@ -62,16 +62,17 @@ impl Hasher {
         doing: &'static str,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let place = Arc::clone(&self.places)
+        let admission_permit = Arc::clone(&self.admitted)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
-        let turn = Arc::clone(&self.working)
+        let run_permit = Arc::clone(&self.running)
             .acquire_owned()
             .await
             .map_err(|_closed| NodeError::Stopping)?;
+
         // The work holds both permits, because it continues even if the caller gives up.
         worker::block(doing, move || {
-            let _held = (place, turn);
+            let _held = (admission_permit, run_permit);
             work()
         })
         .await
@@ -92,20 +93,21 @@ fn hash(password: &str) -> Result<String, NodeError> {
 fn verify(password: &str, known: Option<&str>) -> bool {
     let parsed = known.and_then(|hash| PasswordHash::new(hash).ok());
     let is_known = parsed.is_some();
-    let against = parsed.or_else(|| PasswordHash::new(NOBODYS).ok());
-    let fits = |hash: PasswordHash| {
+    let against = parsed.or_else(|| PasswordHash::new(DUMMY_HASH).ok());
+
+    let is_match = |hash: PasswordHash| {
         Argon2::default()
             .verify_password(password.as_bytes(), &hash)
             .is_ok()
     };
-    against.is_some_and(fits) && is_known
+    against.is_some_and(is_match) && is_known
 }
 
 #[cfg(test)]
 mod tests {
     use argon2::PasswordHash;
 
-    use super::{NOBODYS, hash, verify};
+    use super::{DUMMY_HASH, hash, verify};
     use ringfort_proto::control::NO_PASSWORD;
 
     #[test]
@@ -122,12 +124,12 @@ mod tests {
     fn nobodys_hash_costs_what_a_real_one_costs() {
         let real = hash("correct horse").unwrap();
         let real = PasswordHash::new(&real).unwrap();
-        let nobodys = PasswordHash::new(NOBODYS).unwrap();
+        let dummy = PasswordHash::new(DUMMY_HASH).unwrap();
         assert_eq!(
             (real.algorithm, real.version, &real.params),
-            (nobodys.algorithm, nobodys.version, &nobodys.params)
+            (dummy.algorithm, dummy.version, &dummy.params)
         );
-        assert_eq!(real.hash.unwrap().len(), nobodys.hash.unwrap().len());
-        assert_eq!(real.salt.unwrap().len(), nobodys.salt.unwrap().len());
+        assert_eq!(real.hash.unwrap().len(), dummy.hash.unwrap().len());
+        assert_eq!(real.salt.unwrap().len(), dummy.salt.unwrap().len());
     }
 }

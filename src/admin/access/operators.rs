@@ -17,7 +17,7 @@ use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::{Operator, Operators};
 
 /// Retry interval after writing the file failed.
-const OPERATORS_EVERY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the files in `identity/` in step with the control state.
 pub struct IdentityFiles {
@@ -44,44 +44,50 @@ impl IdentityFiles {
     }
 
     async fn copy_operators(&self) {
-        let mut moved = self.control.watch_index();
-        let mut again = tokio::time::interval(OPERATORS_EVERY);
-        again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut index_changes = self.control.watch_index();
+        let mut retry = tokio::time::interval(RETRY_INTERVAL);
+        retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut written = None;
+
         loop {
-            self.note_operators(&mut written).await;
+            self.write_operators(&mut written).await;
             tokio::select! {
                 () = self.stopping.begun() => return,
-                Ok(()) = moved.changed() => {}
-                _at = again.tick() => {}
+                Ok(()) = index_changes.changed() => {}
+                _at = retry.tick() => {}
             }
         }
     }
 
-    async fn note_operators(&self, written: &mut Option<Operators>) {
-        let wanted = if self.control.check_membership().is_ok() {
+    /// Updates the file unless `written`, its last known content, is current. A node that is no
+    /// longer a member keeps no operators.
+    async fn write_operators(&self, written: &mut Option<Operators>) {
+        let current = if self.control.check_membership().is_ok() {
             operators_of(&self.control.state())
         } else {
             Operators::new()
         };
-        if written.as_ref() == Some(&wanted) {
+        if written.as_ref() == Some(&current) {
             return;
         }
+
         let dir = self.disk.dir().join("identity");
-        let noted = wanted.clone();
+        let to_write = current.clone();
         let done = worker::block("noting operators", move || {
             // Skip an unchanged file, so that a start costs no write.
-            if operators::read(&dir).ok().flatten().as_ref() == Some(&noted) {
+            if operators::read(&dir).ok().flatten().as_ref() == Some(&to_write) {
                 return Ok(());
             }
+
             let failed = |error| NodeError::Io {
                 doing: "noting operators",
                 source: std::io::Error::other(error),
             };
-            operators::write(&dir, &noted).map_err(failed)
+            operators::write(&dir, &to_write).map_err(failed)
         });
+
         match done.await {
-            Ok(()) => *written = Some(wanted),
+            Ok(()) => *written = Some(current),
             Err(error) => {
                 tracing::warn!(%error, "who may sign in to the rescue console could not be written down")
             }
@@ -90,14 +96,15 @@ impl IdentityFiles {
 }
 
 fn operators_of(state: &State) -> Operators {
-    let sees = |user: &&User| user.has_password() && Need::Observe.met_by(&user.scopes);
-    let noted = |user: &User| Operator {
+    let is_operator = |user: &&User| user.has_password() && Need::Observe.met_by(&user.scopes);
+    let to_operator = |user: &User| Operator {
         scopes: user.scopes.clone(),
         password_hash: user.password_hash.clone(),
     };
-    let people = state.users.iter().filter(|(_, user)| sees(user));
-    people
-        .map(|(name, user)| (name.clone(), noted(user)))
+
+    let operator_users = state.users.iter().filter(|(_, user)| is_operator(user));
+    operator_users
+        .map(|(name, user)| (name.clone(), to_operator(user)))
         .collect()
 }
 

@@ -104,6 +104,7 @@ impl Refusals {
                 },
             );
         }
+
         self.rejections.lock().note(
             rejection,
             self.telemetry.data_requests_total(),
@@ -157,9 +158,12 @@ mod tests {
     fn a_few_lines_a_minute_count_what_is_left_out() {
         let refusals = LogLimiter::default();
         let start = time::mono();
-        let logged = (0..1000)
-            .filter(|_| refusals.admit(start).is_some())
-            .count();
+        let mut logged = 0;
+        for _ in 0..1000 {
+            if refusals.admit(start).is_some() {
+                logged += 1;
+            }
+        }
         assert_eq!(logged, LOG_LINES_PER_WINDOW_MAX as usize);
         assert_eq!(
             refusals.admit(start + LOG_LIMIT_WINDOW),

@@ -28,11 +28,11 @@ pub struct Session {
     /// The cookie's value. It is not stored.
     pub secret: Redacted<String>,
     pub user: String,
-    /// Wall clock time.
+    /// When the session expires.
     pub expires: WallTime,
 }
 
-/// No variant reveals whether an account exists.
+/// Why a sign-in failed. No variant reveals whether an account exists.
 #[derive(Debug, thiserror::Error)]
 pub enum SignInError {
     #[error("the name or the password is not right; you are not signed in")]
@@ -57,15 +57,15 @@ pub enum SignInError {
 }
 
 impl Access {
-    /// Every sign-in starts a new session.
+    /// Signs a user in with a password. Every sign-in starts a new session.
     pub async fn sign_in(
         &self,
         name: &str,
         password: Redacted<String>,
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
-        let proved = self.check_password(name, password, from).await?;
-        self.begin_session(name, from, "signs in with a password", Some(proved))
+        let verified_hash = self.check_password(name, password, from).await?;
+        self.begin_session(name, from, "signs in with a password", Some(verified_hash))
             .await
     }
 
@@ -79,13 +79,14 @@ impl Access {
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         let attempt = self.attempt(claim::THROTTLED_AS, from)?;
-        if !self.fits_claim(code) {
-            self.note_failure(claim::THROTTLED_AS, from).await;
+        if !self.matches_claim_code(code) {
+            self.record_failure(claim::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         }
         self.guard.lock().succeeded(&attempt);
+
         let user = self.new_user(name, password, vec![Scope::Admin]).await?;
-        let caller = signing_in(name, from);
+        let caller = sign_in_caller(name, from);
         self.control
             .submit(
                 &caller,
@@ -95,6 +96,7 @@ impl Access {
                 },
             )
             .await?;
+
         self.close_claim();
         self.begin_session(name, from, "signs in after the claim", None)
             .await
@@ -106,12 +108,13 @@ impl Access {
         let taken = self
             .take_link(code)
             .await
-            .inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
+            .inspect_err(|_| self.guard.lock().cancel(&attempt))?;
         let Some(link) = taken else {
-            self.note_failure(link::THROTTLED_AS, from).await;
+            self.record_failure(link::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         };
         self.guard.lock().succeeded(&attempt);
+
         self.begin_session(
             &link.user,
             from,
@@ -138,6 +141,7 @@ impl Access {
                           changed";
             return Err(NodeError::Unsuitable(reason.to_owned()).into());
         }
+
         let wrong = |error| {
             if matches!(error, SignInError::Wrong) {
                 SignInError::WrongCurrent
@@ -149,8 +153,9 @@ impl Access {
             .check_password(&caller.name, current, caller.from)
             .await
             .map_err(wrong)?;
+
         let password_hash = self.hash_new(&caller.name, new).await?;
-        let (begun, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
+        let (browser_session, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
         let command = Command::ChangePassword {
             key,
             session,
@@ -162,10 +167,11 @@ impl Access {
             Err(NodeError::Control(Refused::NotFound { .. })) => {
                 return Err(SignInError::WrongCurrent);
             }
-            ordered => ordered?,
+            result => result?,
         };
+
         self.end_revoked(caller).await;
-        Ok(begun)
+        Ok(browser_session)
     }
 
     /// Ends the caller's session, if it has one.
@@ -190,6 +196,7 @@ impl Access {
         if !session.is_valid_at(WallTime::now().as_millis()) {
             return Err(BadToken::Expired);
         }
+
         let user = state.users.get(&session.user).ok_or(BadToken::Unknown)?;
         Ok(Caller {
             name: session.user.as_str().into(),
@@ -205,8 +212,9 @@ impl Access {
         let Some(credential) = caller.credential() else {
             return caller.may(need);
         };
+
         let state = self.control.state();
-        // Streams are not filtered by a token's limits.
+        // A limited token is refused, because streams are not filtered by a token's limits.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
             && credential
@@ -224,15 +232,17 @@ impl Access {
     ) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let attempt = self.attempt(name, from)?;
+
         // Overlong input cannot match. Replace it, so that it takes the time of a wrong password
         // without being hashed.
-        let possible =
+        let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
-        let (name, password) = if possible {
+        let (name, password) = if is_within_limits {
             (name, password)
         } else {
             ("", Redacted::new(String::new()))
         };
+
         let hash = self
             .control
             .state()
@@ -245,27 +255,27 @@ impl Access {
                 Ok(hash.unwrap_or_default())
             }
             Ok(false) => {
-                self.note_failure(name, from).await;
+                self.record_failure(name, from).await;
                 Err(SignInError::Wrong)
             }
             Err(error) => {
-                self.guard.lock().not_carried_out(&attempt);
+                self.guard.lock().cancel(&attempt);
                 Err(error.into())
             }
         }
     }
 
-    /// Starts a session. If `proved` is given, it must still be the user's password hash, which may
-    /// have changed during the slow check.
+    /// Starts a session. If `verified_hash` is given, it must still be the user's password hash,
+    /// which may have changed during the slow check.
     async fn begin_session(
         &self,
         user: &str,
         from: Option<IpAddr>,
         what: &str,
-        proved: Option<String>,
+        verified_hash: Option<String>,
     ) -> Result<Session, SignInError> {
-        let (begun, key, session) = new_session(user, self.cluster.time_ms())?;
-        let command = match proved {
+        let (browser_session, key, session) = new_session(user, self.cluster.time_ms())?;
+        let command = match verified_hash {
             Some(password_hash) => Command::SignIn {
                 key,
                 session,
@@ -273,16 +283,17 @@ impl Access {
             },
             None => Command::AddSession { key, session },
         };
+
         match self
             .control
-            .submit_with_text(&signing_in(user, from), what.to_owned(), command)
+            .submit_with_text(&sign_in_caller(user, from), what.to_owned(), command)
             .await
         {
             // The user was removed or its password changed during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
-            ordered => ordered?,
+            result => result?,
         };
-        Ok(begun)
+        Ok(browser_session)
     }
 }
 
@@ -294,11 +305,12 @@ fn new_session(
     let secret = codec::base64url(&random_secret()?);
     let expires = WallTime::now() + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
-    let kept = control::Session {
+    let record = control::Session {
         user: user.to_owned(),
         made_ms,
         expires_ms: expires.as_millis(),
     };
+
     Ok((
         Session {
             secret: Redacted::new(secret),
@@ -306,12 +318,12 @@ fn new_session(
             expires,
         },
         key,
-        kept,
+        record,
     ))
 }
 
 /// The caller that the audit log records for a sign-in.
-fn signing_in(user: &str, from: Option<IpAddr>) -> Caller {
+fn sign_in_caller(user: &str, from: Option<IpAddr>) -> Caller {
     Caller {
         name: user.into(),
         via: Via::Session,

@@ -1,6 +1,6 @@
 //! Pins this node's key, and carries out the replacement of the cluster's authority.
 //! `proto::control::trust` has the rules, and `store::identity::replacement` the files. No node
-//! leads: each reads the control state, does the step and reports it.
+//! coordinates: each reads the control state, performs the current step and reports it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,11 +40,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityStatus {
-    /// Of the authority that this machine uses now.
+    /// The fingerprint of the authority that this machine uses now.
     pub fingerprint: String,
     /// `prepare`, `switch`, `finish` or `cancel`; null if the authority was never replaced.
     pub step: Option<String>,
-    /// Of the authority that this step is about.
+    /// The fingerprint of the new authority that this step concerns.
     pub new_fingerprint: Option<String>,
     /// The machines that have yet to do the step.
     pub waiting_for: Vec<String>,
@@ -64,14 +64,15 @@ pub struct TrustService {
     failure: Mutex<Option<String>>,
 }
 
-/// With an invite the first key is pinned before a second machine has the authority's.
+/// An invite counts as a peer, so that the first node's key is pinned before a second machine gets
+/// the authority's key.
 fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
 
 fn advice(state: &State) -> Vec<String> {
     let step = state.sections.trust.replacement.as_ref().map(|it| it.step);
-    let is_called = state.site_link().is_some_and(|link| link.dial().is_none());
+    let is_dialed_by_site = state.site_link().is_some_and(|link| link.dial().is_none());
     let all = [
         (
             step == Some(Step::Prepare),
@@ -82,7 +83,7 @@ fn advice(state: &State) -> Vec<String> {
             "Run `ringfort ca finish`. Earlier invites no longer work.",
         ),
         (
-            is_called && step.is_some_and(|step| !step.is_last()),
+            is_dialed_by_site && step.is_some_and(|step| !step.is_last()),
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
         (
@@ -91,7 +92,7 @@ fn advice(state: &State) -> Vec<String> {
         ),
     ];
     all.into_iter()
-        .filter(|(holds, _)| *holds)
+        .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
         .collect()
 }
@@ -140,11 +141,12 @@ impl TrustService {
             .replacement
             .clone()
             .filter(|it| !it.step.is_last());
-        let wanted = open.map_or(sha256, |it| it.authority);
+        let newest_sha256 = open.map_or(sha256, |it| it.authority);
+
         let found = other
             .into_iter()
             .chain([pem])
-            .find(|pem| replacement::sha256(pem) == Some(wanted));
+            .find(|pem| replacement::sha256(pem) == Some(newest_sha256));
         found.ok_or_else(|| {
             NodeError::Unsuitable(
                 "this machine has yet to get the new authority; ask another".to_owned(),
@@ -152,7 +154,8 @@ impl TrustService {
         })
     }
 
-    /// Begins a step unless it has begun, and waits a while for the members.
+    /// Begins a step unless it has begun, and waits up to `TIMEOUT` for the members to complete
+    /// it.
     pub async fn order(&self, caller: &Caller, step: Step) -> Result<AuthorityStatus, NodeError> {
         self.control.group.catch_up().await?;
         if step == Step::Prepare {
@@ -160,6 +163,7 @@ impl TrustService {
             self.wait_until(|state| state.sections.trust.is_enforced)
                 .await;
         }
+
         let state = self.control.state();
         state.check_step(step)?;
         let cluster = self.identity.cluster;
@@ -170,6 +174,7 @@ impl TrustService {
                     .await?
             }
         };
+
         self.control
             .submit(
                 caller,
@@ -181,10 +186,13 @@ impl TrustService {
         Ok(self.status())
     }
 
-    async fn wait_until(&self, holds: fn(&State) -> bool) {
-        let mut moved = self.control.watch_index();
-        let _the_state_shows_it =
-            timeout(TIMEOUT, moved.wait_for(|_| holds(&self.control.state()))).await;
+    async fn wait_until(&self, condition: fn(&State) -> bool) {
+        let mut index_changes = self.control.watch_index();
+        let _timed_out = timeout(
+            TIMEOUT,
+            index_changes.wait_for(|_| condition(&self.control.state())),
+        )
+        .await;
     }
 
     async fn with_files<T: Send + 'static>(
@@ -202,9 +210,9 @@ impl TrustService {
         .await
     }
 
-    /// Runs until the node stops.
+    /// Pins this node's key and follows the replacement. Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
+        let mut index_changes = self.control.watch_index();
         let mut done = None;
         loop {
             let failure = Box::pin(self.follow(&mut done))
@@ -213,57 +221,63 @@ impl TrustService {
                 .map(|error| error.to_string());
             let has_failed = failure.is_some();
             *self.failure.lock() = failure;
+
             if has_failed {
                 sleep(RETRY_AFTER).await;
-            } else if moved.changed().await.is_err() {
+            } else if index_changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// `done` is the step that this process has checked against its files, which may be from a
-    /// snapshot.
+    /// Performs this node's part of the current step. `done` is the last step that this process has
+    /// checked against its files. Each process checks again, because the files may have been
+    /// restored from a snapshot.
     async fn follow(&self, done: &mut Option<([u8; 32], Step)>) -> Result<(), NodeError> {
         let node = self.identity.node;
         let state = self.control.state();
         if state.member(node).is_none() || self.control.check_membership().is_err() {
             return Ok(());
         }
+
         if has_peers(&state) {
             self.pin().await?;
         }
-        let is_due =
-            |it: &&Replacement| !it.done.contains(&node) || *done != Some((it.authority, it.step));
-        if state
+
+        let is_due = state
             .sections
             .trust
             .replacement
             .as_ref()
-            .filter(is_due)
-            .is_none()
-        {
+            .is_some_and(|current| {
+                !current.done.contains(&node) || *done != Some((current.authority, current.step))
+            });
+        if !is_due {
             return Ok(());
         }
+
         // A node that replays its log must not repeat an earlier replacement.
         self.control.group.catch_up().await?;
         let Some(Replacement {
             authority,
             step,
-            done: by,
+            done: done_by,
         }) = self.control.state().sections.trust.replacement.clone()
         else {
             return Ok(());
         };
+
         while !self
             .with_files(move |dir| replacement::take_step(dir, authority, step))
             .await?
         {
-            let both = self.fetch(authority).await?;
-            self.with_files(move |dir| replacement::receive(dir, both.reveal()))
+            let pem_and_key = self.fetch(authority).await?;
+            self.with_files(move |dir| replacement::receive(dir, pem_and_key.reveal()))
                 .await?;
         }
         self.use_files().await?;
-        if !by.contains(&node) {
+
+        if !done_by.contains(&node) {
             self.control
                 .group
                 .propose(Command::Trust(TrustCommand::Done {
@@ -293,8 +307,9 @@ impl TrustService {
         Ok(())
     }
 
+    /// Fetches the new authority's certificate and key from any peer that has them.
     async fn fetch(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
-        let (answers, _) = self
+        let (responses, _) = self
             .cluster
             .ask_all::<Option<Secret>>(
                 Question::NewAuthority(authority),
@@ -302,17 +317,23 @@ impl TrustService {
                 async { None },
             )
             .await;
+
         let missing = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
-        let found = answers
+        let found = responses
             .into_iter()
             .flatten()
-            .find(|both| replacement::sha256(both.reveal()) == Some(authority));
+            .find(|pem_and_key| replacement::sha256(pem_and_key.reveal()) == Some(authority));
         found.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))
     }
 
-    /// Answers [`Question::NewAuthority`]. A state that has the replacement also has every removal
-    /// before it.
-    pub async fn give(&self, to: NodeId, authority: [u8; 32]) -> DiagnosisResponse {
+    /// Sends the new authority's certificate and key to a member. A control state that has the
+    /// replacement also has every removal before it, so a node that was removed earlier gets
+    /// nothing.
+    pub async fn handle_new_authority_request(
+        &self,
+        to: NodeId,
+        authority: [u8; 32],
+    ) -> DiagnosisResponse {
         let state = self.control.state();
         let is_open = state
             .sections
@@ -323,19 +344,23 @@ impl TrustService {
         if !is_open || state.member(to).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
+
         match self
             .with_files(move |dir| replacement::find(dir, authority))
             .await
         {
-            Ok(both) => answer(&both.as_ref().map(|both| both.reveal())),
+            Ok(pem_and_key) => {
+                answer(&pem_and_key.as_ref().map(|pem_and_key| pem_and_key.reveal()))
+            }
             Err(error) => DiagnosisResponse::Refused(error.to_string()),
         }
     }
 
     /// Gives new connections of peers and devices the certificates that are on the disk now.
     async fn use_files(&self) -> Result<(), NodeError> {
-        let who = self.identity.clone();
-        let read = self.with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &who)?)));
+        let own_identity = self.identity.clone();
+        let read = self
+            .with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &own_identity)?)));
         let (
             current,
             PeerFiles {
@@ -351,21 +376,21 @@ impl TrustService {
             certificate,
             key,
         };
-        let renewed = self
-            .cluster
-            .wire()
-            .map_or(Ok(()), |wire| wire.renew(&identity));
-        renewed.map_err(|source| NodeError::Io {
-            doing: "renewing the certificate for other machines",
-            source,
-        })?;
+
+        if let Some(wire) = self.cluster.wire() {
+            wire.renew(&identity).map_err(|source| NodeError::Io {
+                doing: "renewing the certificate for other machines",
+                source,
+            })?;
+        }
+
         self.authority.set(current);
         if self
             .configuration
             .now()
             .certificate
             .as_ref()
-            .is_none_or(|shown| shown.is_own())
+            .is_none_or(|served| served.is_own())
         {
             self.configuration.reload(Reload::Certificate).await?;
         }
@@ -387,6 +412,7 @@ impl Subsystem for TrustService {
         let Some(why) = self.failure.lock().clone() else {
             return Vec::new();
         };
+
         let state = self.control.state();
         let open = state
             .sections
@@ -394,14 +420,16 @@ impl Subsystem for TrustService {
             .replacement
             .as_ref()
             .filter(|it| !it.done.contains(&self.identity.node));
-        let cause = open.map(|it| {
-            format!(
-                "It cannot do its part of the step `{}`: {why}.",
-                it.step.name()
-            )
-        });
+        let Some(open) = open else {
+            return Vec::new();
+        };
+
+        let cause = format!(
+            "It cannot do its part of the step `{}`: {why}.",
+            open.step.name()
+        );
         let to_do = "Correct that; it tries again by itself. The cluster serves meanwhile.";
-        Vec::from_iter(cause.map(|cause| Finding::new(Code::AuthorityStuck, me, cause, to_do)))
+        vec![Finding::new(Code::AuthorityStuck, me, cause, to_do)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

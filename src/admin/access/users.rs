@@ -57,6 +57,7 @@ impl Access {
                 },
             )
             .await?;
+
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
@@ -76,6 +77,7 @@ impl Access {
                 name: name.to_owned(),
             });
         }
+
         let password_hash = self.hash_new(name, password).await?;
         self.control
             .submit(
@@ -86,6 +88,7 @@ impl Access {
                 },
             )
             .await?;
+
         self.end_revoked(caller).await;
         Ok(())
     }
@@ -114,12 +117,14 @@ impl Access {
                 user,
             }
         };
+
         let applied = self.control.submit(caller, command).await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
 
+    /// Sets the groups that the app sees for a user. Submits nothing if they are unchanged.
     pub async fn set_groups(
         &self,
         caller: &Caller,
@@ -171,10 +176,11 @@ impl Access {
             .await;
     }
 
-    /// Sorted by name.
+    /// Lists the users, sorted by name.
     pub fn users(&self) -> Vec<UserView> {
         let state = self.control.state();
         let now_ms = WallTime::now().as_millis();
+
         let mut sessions = BTreeMap::<&str, usize>::new();
         for session in state
             .sessions
@@ -183,6 +189,7 @@ impl Access {
         {
             *sessions.entry(&session.user).or_default() += 1;
         }
+
         let view = |(name, user): (&String, &User)| UserView {
             name: name.clone(),
             scopes: user.scopes.clone(),
@@ -237,6 +244,7 @@ impl Access {
                 "user `{name}` has single sign-on and gets no password; {instead}"
             )));
         }
+
         password::check(name, password.reveal()).map_err(|reason| NodeError::OutOfRange {
             field: "password",
             reason,

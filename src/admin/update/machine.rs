@@ -1,6 +1,6 @@
 //! Does this machine's part of an update: copies the release from another machine, runs its
-//! preflight check, restarts with it in turn, and reports the result. `proto::control::update`
-//! decides each step.
+//! preflight check, restarts with it when no other machine does, and reports the result.
+//! `proto::control::update` decides each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::process;
 
 use crate::update::program::launcher_release;
-use crate::update::{Updates, about, io_error, slot_digest};
+use crate::update::{Updates, describe_file, io_error, slot_digest};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
@@ -41,8 +41,8 @@ use ringfort_store::slots::{Slots, Trial};
 const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
 /// A rollback proceeds without a machine that has been missing for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(15);
-/// The same for a machine that may be restarting for the rollout: the longest that a start may
-/// take.
+/// Replaces [`DOWN_AFTER`] for a machine that may be restarting for the rollout. It is the longest
+/// that a start may take.
 const RESTART_MAX: Duration = Duration::from_secs(180);
 /// How long a rollback stays possible if nobody finishes the update.
 const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -55,7 +55,7 @@ pub const LAUNCHER_RELEASE: &str = "RINGFORT_INSTALLED";
 
 const TICK: Duration = Duration::from_secs(1);
 /// The check interval while idle. Only the rollback window can expire then.
-const REST: Duration = Duration::from_secs(3600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The time for the new program to read the configuration and the control journal.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
@@ -72,7 +72,7 @@ fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration 
 }
 
 /// The result of copying a release from one machine.
-enum Copied {
+enum CopyResult {
     Whole,
     /// The machine has no such file, or another build of the release.
     Missing,
@@ -81,9 +81,9 @@ enum Copied {
 
 /// Since when each peer has been missing.
 #[derive(Default)]
-struct Missing(BTreeMap<NodeId, Instant>);
+struct MissingPeers(BTreeMap<NodeId, Instant>);
 
-impl Missing {
+impl MissingPeers {
     /// Records the missing nodes, and returns those that count as down.
     fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| missing.contains(node));
@@ -100,7 +100,7 @@ impl Missing {
 }
 
 /// The release that this machine could start in place of its own.
-fn previous_here(rollout: &Rollout, data: &Path, launcher: &str) -> Option<String> {
+fn local_previous_release(rollout: &Rollout, data: &Path, launcher: &str) -> Option<String> {
     let is_in_a_slot =
         |name: &str| release::is_newer(name, launcher) && slots::program(data, name).exists();
     rollout
@@ -114,15 +114,17 @@ impl Updates {
     pub async fn run(self: Arc<Self>) {
         let data = self.disk.dir().to_owned();
         let began_ms = WallTime::now().as_millis();
-        let mut moved = self.control.watch_index();
+
+        let mut index_changes = self.control.watch_index();
         let slots = worker::block("reading which release runs", move || {
             Ok::<_, NodeError>(Slots::read(&data))
         })
         .await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
-        let mut missing = Missing::default();
+
+        let mut missing = MissingPeers::default();
         while !self.stopping.has_begun() {
-            let pause = match self.go_on_updating(away_ms, &mut missing).await {
+            let pause = match self.advance_rollout(away_ms, &mut missing).await {
                 Ok(pause) => pause,
                 Err(error) => {
                     tracing::warn!(%error, "the update does not go on yet");
@@ -131,45 +133,52 @@ impl Updates {
             };
             if pause > TICK {
                 // Nodes are not watched during a long pause, so these times would be stale.
-                missing = Missing::default();
+                missing = MissingPeers::default();
             }
             tokio::select! {
                 () = self.stopping.begun() => {}
                 () = tokio::time::sleep(pause) => {}
-                _moved = moved.changed(), if pause > TICK => {}
+                _changed = index_changes.changed(), if pause > TICK => {}
             }
         }
     }
 
-    async fn go_on_updating(
+    /// Gathers this machine's state and takes the rollout's next action. Returns how long to wait
+    /// before the next check. `away_ms` is how long the machine was down for its last restart.
+    async fn advance_rollout(
         &self,
         away_ms: u64,
-        missing: &mut Missing,
+        missing: &mut MissingPeers,
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
         let me = self.cluster.who.node;
         let Some(rollout) = &state.update.rollout else {
-            return Ok(REST);
+            return Ok(IDLE_INTERVAL);
         };
+
         let data = self.disk.dir().to_owned();
-        let (wanted, digests) = (rollout.clone(), self.slot_digest.clone());
-        let look = move || {
+        let (current_rollout, digests) = (rollout.clone(), self.slot_digest.clone());
+        let read_slots = move || {
             let launcher = launcher_release(&data);
-            let has_release = digests.has_release(&data, &wanted).map_err(io_error)?
-                || wanted.release == launcher;
+            let has_release = digests
+                .has_release(&data, &current_rollout)
+                .map_err(io_error)?
+                || current_rollout.release == launcher;
             Ok::<_, NodeError>((
                 Slots::read(&data),
                 has_release,
-                previous_here(&wanted, &data, &launcher),
+                local_previous_release(&current_rollout, &data, &launcher),
             ))
         };
         let (slots, has_release, previous) =
-            worker::block("reading which release runs", look).await?;
+            worker::block("reading which release runs", read_slots).await?;
+
         let has_previous = previous.is_some();
         // The launcher writes the same file at the end of a probation.
         if slots.previous != previous && slots.trial.is_none() {
-            self.decide(|slots| slots.previous = previous).await?;
+            self.update_slots(|slots| slots.previous = previous).await?;
         }
+
         let reached = self.cluster.reached();
         let members = state
             .members
@@ -178,6 +187,7 @@ impl Updates {
             .filter(|node| state.member(*node).is_some());
         let away: BTreeSet<_> = members.filter(|node| !reached.contains(node)).collect();
         let down = missing.down(&away, rollout);
+
         let refused = slots
             .refused
             .as_ref()
@@ -195,6 +205,7 @@ impl Updates {
             nobody_restarts: away == down,
             has_previous,
         };
+
         self.act(
             rollout.next_action(me, &state.members, local),
             rollout,
@@ -212,19 +223,20 @@ impl Updates {
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
         let me = self.cluster.who.node;
+
         match action {
             Action::Wait if rollout.is_complete(&state.members) => {
                 self.tidy_releases().await;
-                self.finish_in_time(rollout).await?;
-                return Ok(REST);
+                self.finish_if_due(rollout).await?;
+                return Ok(IDLE_INTERVAL);
             }
             Action::Wait => return Ok(TICK),
-            Action::Fetch if !self.get_ready(rollout).await? => return Ok(TICK),
+            Action::Fetch if !self.fetch_from_peers(rollout).await? => return Ok(TICK),
             Action::Fetch => {}
             Action::Report(Progress::Ready) => {
-                self.decide(|slots| slots.refused = None).await?;
-                // The start of an update closes the last one's way back. The new release needs that
-                // launcher.
+                self.update_slots(|slots| slots.refused = None).await?;
+                // The start of an update ends the rollback window of the previous one. The new
+                // release needs the previous update's launcher.
                 let launcher = if state.update.has_settled(release::own()) {
                     self.program.settle().await?
                 } else {
@@ -242,13 +254,14 @@ impl Updates {
                 self.report(rollout, progress).await?;
             }
             Action::Report(Progress::Updated { .. }) => {
-                // Without the 503s of `/readyz`, which the probation itself asks for.
+                // Leave out the 503s of `/readyz`, which the probation itself causes.
                 let mut counts = Vec::from(self.telemetry.counts());
                 counts.remove(Operation::Other as usize);
                 let failed = counts
                     .iter()
                     .filter_map(|counts| counts.classes.last())
                     .sum();
+
                 let was_away = rollout.machines.get(&me) == Some(&Progress::Away);
                 let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
                 self.report(rollout, Progress::Updated { away_ms, failed })
@@ -264,11 +277,12 @@ impl Updates {
                     starts: 0,
                     memory,
                 };
-                self.decide(|slots| {
+                self.update_slots(|slots| {
                     (slots.trial, slots.refused, slots.stopped_ms) =
                         (Some(trial), None, WallTime::now().as_millis())
                 })
                 .await?;
+
                 tracing::info!(
                     release = rollout.release,
                     "this machine restarts with another release"
@@ -288,6 +302,7 @@ impl Updates {
                 else {
                     return Ok(TICK);
                 };
+
                 tracing::warn!(
                     previous,
                     with = name,
@@ -300,7 +315,8 @@ impl Updates {
         Ok(Duration::ZERO)
     }
 
-    async fn decide(
+    /// Changes the record of which release runs, and writes it only if it differs.
+    async fn update_slots(
         &self,
         change: impl FnOnce(&mut Slots) + Send + 'static,
     ) -> Result<(), NodeError> {
@@ -336,21 +352,23 @@ impl Updates {
 
     /// Finishes the update when the rollback window expires, and then raises the format level. The
     /// first member does this.
-    async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
+    async fn finish_if_due(&self, rollout: &Rollout) -> Result<(), NodeError> {
         let is_over = age(
             rollout.begun_ms,
             self.clock.time_to_remove(),
             WallTime::now().as_millis(),
             self.cluster.started.elapsed(),
         ) > ROLLBACK_OPEN;
+
         let state = self.control.state();
-        let mut there = state
+        let mut members_in_order = state
             .members
             .iter()
             .filter(|(_, member)| member.state != MemberState::Removed);
-        let is_first = there
+        let is_first = members_in_order
             .next()
             .is_some_and(|(node, _)| *node == self.cluster.who.node);
+
         let me = || Caller {
             name: self.cluster.who.name.as_str().into(),
             ..Caller::local()
@@ -397,7 +415,7 @@ impl Updates {
 
     /// Copies the release from another machine, and reports a failure if it is unusable here.
     /// Returns false if no machine has supplied it, but one that has not responded may.
-    async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
+    async fn fetch_from_peers(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
                 "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
@@ -408,7 +426,8 @@ impl Updates {
                 .await
                 .map(|()| true);
         };
-        let _alone = self.receiving.lock().await;
+
+        let _receiving = self.receiving.lock().await;
         let (state, reached) = (self.control.state(), self.cluster.reached());
         let is_other =
             |node: &NodeId| *node != self.cluster.who.node && state.member(*node).is_some();
@@ -418,10 +437,10 @@ impl Updates {
             let copied = if reached.contains(&node) {
                 self.copy_release(node, &rollout.release, file).await?
             } else {
-                Copied::NoResponse
+                CopyResult::NoResponse
             };
             match copied {
-                Copied::Whole => {
+                CopyResult::Whole => {
                     return match self.unpack(None, None).await? {
                         Ok(_release) => Ok(true),
                         Err(reason) => self
@@ -430,8 +449,8 @@ impl Updates {
                             .map(|()| true),
                     };
                 }
-                Copied::NoResponse => may_come_later = true,
-                Copied::Missing => {}
+                CopyResult::NoResponse => may_come_later = true,
+                CopyResult::Missing => {}
             }
         }
         if may_come_later {
@@ -450,11 +469,11 @@ impl Updates {
         &self,
         from: NodeId,
         release: &str,
-        wanted: ReleaseFile,
-    ) -> Result<Copied, NodeError> {
+        expected: ReleaseFile,
+    ) -> Result<CopyResult, NodeError> {
         let path = self.incoming().await?.join("upload");
         let mut offset = 0;
-        while offset < wanted.bytes {
+        while offset < expected.bytes {
             let request = DiagnosisRequest::ReleasePiece {
                 release: release.to_owned(),
                 offset,
@@ -466,9 +485,9 @@ impl Updates {
             {
                 Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
                 Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => {
-                    return Ok(Copied::Missing);
+                    return Ok(CopyResult::Missing);
                 }
-                Ok(_) | Err(_) => return Ok(Copied::NoResponse),
+                Ok(_) | Err(_) => return Ok(CopyResult::NoResponse),
             };
 
             offset += piece.0.len() as u64;
@@ -484,12 +503,14 @@ impl Updates {
             .await?;
         }
 
-        let copied =
-            worker::block("copying a release", move || about(&path).map_err(io_error)).await?;
-        Ok(if copied == wanted {
-            Copied::Whole
+        let copied = worker::block("copying a release", move || {
+            describe_file(&path).map_err(io_error)
+        })
+        .await?;
+        Ok(if copied == expected {
+            CopyResult::Whole
         } else {
-            Copied::Missing
+            CopyResult::Missing
         })
     }
 
@@ -500,6 +521,7 @@ impl Updates {
         if !release::is_one(&release) {
             return DiagnosisResponse::Nothing;
         }
+
         let read = move || {
             let signed = slot_digest::signed_file(&data, &release).map_err(io_error)?;
             let mut file = File::open(signed.unwrap_or_default()).map_err(io_error)?;
@@ -525,6 +547,7 @@ impl Updates {
             // has left a slot.
             return Ok(());
         }
+
         let mut command = process::Command::new(program);
         command
             .args(std::env::args_os().skip(1))
@@ -536,28 +559,30 @@ impl Updates {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let ended = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
+
+        let result = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
-        let ended = ended
+        let result = result
             .map_err(|_late| failed("it does not answer"))?
-            .map_err(|error| failed(&not_started(&error)))?;
-        if ended.status.success() {
+            .map_err(|error| failed(&describe_spawn_error(&error)))?;
+        if result.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&ended.stderr);
-        let last = said.lines().last().unwrap_or_default();
+
+        let stderr_text = String::from_utf8_lossy(&result.stderr);
+        let last = stderr_text.lines().last().unwrap_or_default();
         let last = last
             .get(..last.floor_char_boundary(REASON_BYTES_MAX))
             .unwrap_or(last);
         Err(failed(&if last.is_empty() {
-            ended.status.to_string()
+            result.status.to_string()
         } else {
             last.to_owned()
         }))
     }
 }
 
-fn not_started(error: &std::io::Error) -> String {
+fn describe_spawn_error(error: &std::io::Error) -> String {
     if error.kind() != std::io::ErrorKind::PermissionDenied {
         return error.to_string();
     }

@@ -1,10 +1,10 @@
-//! Brings the launcher and the installed program to this release, once the way back from it is
-//! closed.
+//! Brings the launcher and the installed program to this release, once a rollback from it is no
+//! longer possible.
 //!
-//! The worker can replace neither. It records that the release has settled, on which the launcher
+//! The worker can replace neither. It records that the release has settled, and the launcher then
 //! takes over (`daemon::launch::takeover`). Under systemd it also asks root to install the signed
-//! file (`cli::install::replace`). If either stays behind, an alarm names the step that an operator
-//! must take.
+//! file (`cli::install::replace`). If either stays outdated, an alarm names the step that an
+//! operator must take.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -63,6 +63,7 @@ fn can_take_over(launcher: &str) -> bool {
     !release::is_newer(FIRST_TO_TAKE_OVER, launcher)
 }
 
+/// What still belongs to an older release.
 #[derive(Debug, Clone)]
 enum Outdated {
     Launcher {
@@ -80,8 +81,9 @@ enum Outdated {
 pub struct InstalledProgram {
     control: Arc<Control>,
     data: PathBuf,
-    /// It is determined once, because a finding must not wait for the disk.
-    step_by_hand: String,
+    /// What an operator can do instead. It is determined once, because a finding must not wait for
+    /// the disk.
+    manual_step: String,
     outdated: Mutex<Option<Outdated>>,
 }
 
@@ -90,16 +92,16 @@ impl InstalledProgram {
         Self {
             control: runtime.control.clone(),
             data: runtime.disk.dir().to_owned(),
-            step_by_hand: format!("{}. No data changes.", step_by_hand()),
+            manual_step: format!("{}. No data changes.", manual_step()),
             outdated: Mutex::default(),
         }
     }
 
     /// Returns when the launcher and the installed program are of this release.
     pub(super) async fn update(&self) {
-        let mut moved = self.control.watch_index();
+        let mut index_changes = self.control.watch_index();
         while !self.control.state().update.has_settled(release::own()) {
-            if moved.changed().await.is_err() {
+            if index_changes.changed().await.is_err() {
                 return;
             }
         }
@@ -134,7 +136,7 @@ impl InstalledProgram {
     }
 
     /// Lets this release's launcher take over, and returns the launcher's release afterwards. Call
-    /// it only when the way back from this release is closed.
+    /// it only when a rollback from this release is no longer possible.
     pub(super) async fn settle(&self) -> Result<String, NodeError> {
         // A machine that joins after an update has finished still tests the release.
         let is_on_probation = |data: &Path| {
@@ -208,7 +210,7 @@ impl InstalledProgram {
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         let outdated = self.outdated.lock().clone()?;
-        let (own, by_hand) = (release::own(), &self.step_by_hand);
+        let (own, by_hand) = (release::own(), &self.manual_step);
         let retry =
             format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}");
 
@@ -252,8 +254,9 @@ fn io_error(source: io::Error) -> NodeError {
     }
 }
 
-/// It never names the program in a slot, which root must not run.
-fn step_by_hand() -> String {
+/// Describes how an operator installs this release by hand. It never names the program in a slot,
+/// which root must not run.
+fn manual_step() -> String {
     let own = release::own();
     if program::is_packaged() {
         format!("install the Debian package of {own} with `sudo apt install ./FILE.deb`")
@@ -281,7 +284,8 @@ fn link_signed_file(data: &Path) -> io::Result<()> {
     }
 }
 
-/// The program inherits the worker's environment, and so passes the command to no slot.
+/// Runs a program to learn its release. The program inherits the worker's environment, so it does
+/// not delegate the command to a slot.
 async fn release_of(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct Version {

@@ -1,4 +1,4 @@
-//! Checks that a slot holds the very file of a rollout. A slot is named only by its version, and
+//! Checks that a slot holds exactly the file of a rollout. A slot is named only by its version, and
 //! may hold a build that was checked and withdrawn, or rolled back.
 
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::update::about;
+use crate::update::describe_file;
 use ringfort_base::release;
 use ringfort_proto::control::update::{ReleaseFile, Rollout};
 use ringfort_store::slots;
@@ -16,19 +16,21 @@ use ringfort_store::slots;
 /// The inode and the time of its last change, in seconds and nanoseconds.
 type FileIdentity = (u64, i64, i64);
 
-/// Caches the digest of the last file, because a rollout asks every second.
+/// Caches the digest of the last file, because a rollout checks it every second.
 #[derive(Default)]
 pub(super) struct SlotDigest(Mutex<Option<(FileIdentity, ReleaseFile)>>);
 
 impl SlotDigest {
-    /// Blocks.
+    /// Whether the slot of the rollout's release holds that rollout's file. Blocks.
     pub(super) fn has_release(&self, data: &Path, rollout: &Rollout) -> io::Result<bool> {
         if !slots::program(data, &rollout.release).exists() {
             return Ok(false);
         }
+
         // The running program cannot be replaced, and a rollback names no file.
-        let Some(wanted) = rollout.file.filter(|_| rollout.release != release::own()) else {
-            return Ok(true);
+        let expected = match rollout.file {
+            Some(file) if rollout.release != release::own() => file,
+            Some(_) | None => return Ok(true),
         };
         let Some(path) = signed_file(data, &rollout.release)? else {
             return Ok(false);
@@ -39,11 +41,11 @@ impl SlotDigest {
         let mut cached = self.0.lock();
         let found = match *cached {
             Some((known, found)) if known == identity => found,
-            Some(_) | None => about(&path)?,
+            Some(_) | None => describe_file(&path)?,
         };
 
         *cached = Some((identity, found));
-        Ok(found == wanted)
+        Ok(found == expected)
     }
 }
 

@@ -52,9 +52,9 @@ pub struct RolloutView {
     pub state: String,
     /// A phrase that names what the next machine waits for.
     pub waits_for: Option<String>,
-    /// An estimate.
+    /// The estimated time until all machines are updated.
     pub seconds_left: u64,
-    /// In restart order.
+    /// The machines, in the order in which they restart.
     pub machines: Vec<MachineView>,
 }
 
@@ -99,6 +99,7 @@ impl Updates {
             }
             None => last.map(|rollout| view(rollout, &state)),
         };
+
         UpdateView {
             release: release::own().to_owned(),
             formats: state.agreed_release().to_owned(),
@@ -121,19 +122,19 @@ impl Updates {
             .members
             .iter()
             .find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
-        let moves = (!is_synced(state)).then(|| "data that is being copied".to_owned());
+        let copying = (!is_synced(state)).then(|| "data that is being copied".to_owned());
         missing
             .map(|(_, member)| format!("machine {}, which does not answer", member.name))
-            .or(moves)
+            .or(copying)
     }
 }
 
 fn view(rollout: &Rollout, state: &State) -> RolloutView {
-    let there = state
+    let members = state
         .members
         .iter()
         .filter(|(_, member)| member.state != MemberState::Removed);
-    let machines: Vec<_> = there
+    let machines: Vec<_> = members
         .map(|(node, member)| {
             let mut view = MachineView {
                 id: node.0,
@@ -159,17 +160,19 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
             view
         })
         .collect();
-    let left = machines
+
+    let remaining = machines
         .iter()
         .filter(|machine| machine.state != "updated")
         .count() as u64;
     let state = match rollout.stage {
         _ if machines.iter().any(|machine| machine.state == "failed") => "stopped",
         Stage::Finished => "finished",
-        _ if left == 0 => "complete",
+        _ if remaining == 0 => "complete",
         Stage::Paused => "waiting",
         Stage::Going => "going",
     };
+
     RolloutView {
         release: rollout.release.clone(),
         before: rollout.before.clone(),
@@ -178,7 +181,7 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         is_preview: false,
         state: state.to_owned(),
         waits_for: None,
-        seconds_left: left * (PROBATION.as_secs() + RESTART_S),
+        seconds_left: remaining * (PROBATION.as_secs() + RESTART_S),
         machines,
     }
 }

@@ -33,7 +33,8 @@ impl Child {
         self.pid.as_raw_pid().cast_unsigned()
     }
 
-    /// Cancel safe. After it has returned, the pid may be another process's.
+    /// Waits for the child's exit. It is cancel safe. After it has returned, the pid may belong to
+    /// another process.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some((_, status)) =

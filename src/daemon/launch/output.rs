@@ -46,7 +46,7 @@ impl StderrTail {
     /// Continues with the pipe that an earlier launcher has passed on.
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
-            // The clone is closed in child processes.
+            // Unlike the inherited descriptor, the clone is closed in child processes.
             Some(pipe) => Self::follow(pipe.try_clone()?.into()),
             None => Ok(Self::default()),
         }

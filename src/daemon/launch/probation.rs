@@ -38,7 +38,7 @@ const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 /// once without a `trial`.
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let Some(trial) = trial else { return Ok(()) };
-    let (lasts, start_timeout) = durations();
+    let (length, start_timeout) = durations();
     let begun = time::mono();
     while let Err(reason) = check_ready(client).await {
         if begun.elapsed() > start_timeout {
@@ -55,7 +55,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     // count.
     let before = request_counts(&get_text(client, "/metrics").await?);
 
-    let until = time::mono() + lasts;
+    let until = time::mono() + length;
     let mut not_ready = 0;
     while time::mono() < until {
         tokio::time::sleep(TICK.min(until.saturating_duration_since(time::mono()))).await;

@@ -1,6 +1,6 @@
-//! Replaces this process by the program of a newer release, once the way back from that release is
-//! closed. This keeps the launcher and the commands current where the service cannot write the
-//! installed program, as in a container.
+//! Replaces this process by the program of a newer release, once a rollback from that release is no
+//! longer possible. This keeps the launcher and the commands current where the service cannot write
+//! the installed program, as in a container.
 //!
 //! A slot runs only as the user who owns it. For root's commands, root replaces the installed
 //! program instead (`cli::install::replace`).
@@ -73,12 +73,12 @@ pub fn delegate(arguments: &[OsString]) {
         return;
     }
 
-    let place = RunArguments {
+    let run_args = RunArguments {
         data: option_value(arguments, "--data"),
         config: option_value(arguments, "--config"),
         ..RunArguments::default()
     };
-    let data = place.data_despite();
+    let data = run_args.data_despite();
     let is_own = data
         .join("slots")
         .metadata()
@@ -89,14 +89,19 @@ pub fn delegate(arguments: &[OsString]) {
 
     // A second `run` must leave the record of the running service alone.
     let is_running = || matches!(data_dir::lock(&data), Err(DataDirError::InUse { .. }));
-    let wants_to_run = arguments.first().is_some_and(|command| command == "run");
-    let (release, error) = if wants_to_run && newer_launcher(&data).is_some() && !is_running() {
-        let Some(release) = newer_launcher(&data).filter(|_| data_dir::claim(&data).is_ok()) else {
+    let is_run_command = arguments.first().is_some_and(|command| command == "run");
+    let (release, error) = if is_run_command && newer_launcher(&data).is_some() && !is_running() {
+        let Some(release) = newer_launcher(&data) else {
             return;
         };
-        let error = probe(&data, &release)
-            .err()
-            .unwrap_or_else(|| become_launcher(&data, &release, arguments, &[]));
+        if data_dir::claim(&data).is_err() {
+            return;
+        }
+
+        let error = match probe(&data, &release) {
+            Ok(()) => become_launcher(&data, &release, arguments, &[]),
+            Err(error) => error,
+        };
         (release, error)
     } else {
         let Some(release) = newer_commands(&data) else {
@@ -107,6 +112,7 @@ pub fn delegate(arguments: &[OsString]) {
             .exec();
         (release, error)
     };
+
     output::note(format_args!(
         "release {release} cannot be started ({error}); this is release {}",
         release::own()
@@ -118,7 +124,8 @@ pub fn newer_launcher(data: &Path) -> Option<String> {
     launcher::settled(data).filter(|settled| release::is_newer(settled, release::own()))
 }
 
-/// Another copy of the program, such as a download, stays the release that it is.
+/// The newer release that runs commands in place of this program. Only the installed program
+/// delegates; another copy, such as a download, runs its own release.
 fn newer_commands(data: &Path) -> Option<String> {
     let takeover = Takeover::read(data)?;
     let is_replaced = release::is_newer(&takeover.release, release::own())
@@ -167,8 +174,10 @@ pub fn become_launcher(
         .exec();
 
     let restored = earlier.filter(|earlier| earlier.release != release);
-    let _checked_at_the_next_start =
-        restored.map_or_else(|| Takeover::remove(data), |earlier| earlier.write(data));
+    let _checked_at_the_next_start = match restored {
+        Some(earlier) => earlier.write(data),
+        None => Takeover::remove(data),
+    };
     error
 }
 
@@ -181,7 +190,7 @@ pub fn remove_stale_record(data: &Path) {
     }
 }
 
-/// This program, unless it runs from a slot itself.
+/// The path of the installed program. That is this program, unless it runs from a slot.
 fn installed_program(data: &Path, earlier: Option<&Takeover>) -> io::Result<PathBuf> {
     // The slot of a running launcher is removed when a later update finishes.
     let own = program::replaced().map_or_else(program::own, |path| Ok(path.into()))?;
@@ -195,10 +204,10 @@ fn installed_program(data: &Path, earlier: Option<&Takeover>) -> io::Result<Path
 
 /// The value of `NAME VALUE` or `NAME=VALUE`.
 fn option_value(arguments: &[OsString], name: &str) -> Option<PathBuf> {
-    let mut words = arguments.iter().take_while(|word| *word != "--");
-    while let Some(word) = words.next() {
-        match word.as_bytes().strip_prefix(name.as_bytes()) {
-            Some([]) => return words.next().map(PathBuf::from),
+    let mut remaining = arguments.iter().take_while(|argument| *argument != "--");
+    while let Some(argument) = remaining.next() {
+        match argument.as_bytes().strip_prefix(name.as_bytes()) {
+            Some([]) => return remaining.next().map(PathBuf::from),
             Some([b'=', value @ ..]) => return Some(OsStr::from_bytes(value).into()),
             Some(_) | None => {}
         }

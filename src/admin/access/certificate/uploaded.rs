@@ -1,5 +1,6 @@
-//! A certificate that an admin uploads. It stays on the machine that took it, so its key is in no
-//! control state and in no backup. `tls_cert` in the machine's file wins.
+//! Stores a certificate that an admin uploads. The file stays on the machine that received it, so
+//! its key is neither in the control state nor in a backup. `tls_cert` in the machine's
+//! configuration file takes precedence.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use ringfort_runtime::settings::{Configuration, Reload};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// The key and the chain in one file, so that both change at once.
+/// Holds both the key and the chain, so that they change atomically.
 const FILE: &str = "identity/uploaded.pem";
 
 /// The uploaded certificate of a data directory. Blocks.
@@ -31,10 +32,11 @@ pub fn files(data: &Path) -> Option<Files> {
     })
 }
 
-pub(super) fn is_it(files: &Files) -> bool {
+pub(super) fn is_uploaded(files: &Files) -> bool {
     files.certificate.ends_with(FILE)
 }
 
+/// Adds and removes this machine's uploaded certificate.
 pub struct Uploads {
     path: PathBuf,
     control: Arc<Control>,
@@ -65,7 +67,7 @@ impl Uploads {
             .now()
             .certificate
             .as_ref()
-            .map(|shown| shown.origin.as_str())
+            .map(|server_cert| server_cert.origin.as_str())
         {
             None => {
                 return Err(Reason::Conflict
@@ -79,7 +81,9 @@ impl Uploads {
             }
             Some(_) => {}
         }
-        let (pem, view) = checked(certificate, key).map_err(|why| Reason::Invalid.because(why))?;
+
+        let (pem, view) = validate(certificate, key).map_err(|why| Reason::Invalid.because(why))?;
+
         let what = format!(
             "uploads a certificate to {}: {}",
             self.cluster.who.name, view.fingerprint
@@ -98,6 +102,7 @@ impl Uploads {
                 .because("no certificate was uploaded to this machine")
                 .into());
         }
+
         self.change(
             caller,
             format!(
@@ -115,7 +120,7 @@ impl Uploads {
         what: String,
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
-        // The audit comes first: without it nothing changes.
+        // The audit entry is written first, so that no change goes unrecorded.
         self.control
             .submit_with_record(
                 caller,
@@ -124,12 +129,14 @@ impl Uploads {
                 Command::NoteAccess,
             )
             .await?;
+
         let path = self.path.clone();
         let doing = "storing the certificate";
         worker::block(doing, move || {
             change(&path).map_err(|source| NodeError::Io { doing, source })
         })
         .await?;
+
         self.configuration
             .reload(Reload::Certificate)
             .await
@@ -137,7 +144,9 @@ impl Uploads {
     }
 }
 
-fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), String> {
+/// Joins the uploaded files into one PEM text. Fails unless the key matches the certificate and the
+/// certificate is valid now.
+fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), String> {
     // Every DER file begins with a SEQUENCE.
     if [certificate, key]
         .iter()
@@ -149,6 +158,7 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
                 .to_owned(),
         );
     }
+
     // PEM is ASCII. This drops byte order marks and the zeros of UTF-16.
     let ascii = |file: &[u8]| {
         file.iter()
@@ -160,15 +170,18 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
     if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
         return Err("the files are too large for a certificate and its key".to_owned());
     }
-    let shown = parse(pem.as_bytes(), pem.as_bytes(), UPLOADED).map_err(|unfit| match unfit {
-        InvalidFile::Certificate(why) => format!("the certificate file {why}"),
-        InvalidFile::Key(why) => format!("the key file {why}"),
-    })?;
+
+    let server_cert =
+        parse(pem.as_bytes(), pem.as_bytes(), UPLOADED).map_err(|unfit| match unfit {
+            InvalidFile::Certificate(why) => format!("the certificate file {why}"),
+            InvalidFile::Key(why) => format!("the key file {why}"),
+        })?;
+
     let CertificateView {
         not_before_ms,
         not_after_ms,
         ..
-    } = shown.view;
+    } = server_cert.view;
     if !(not_before_ms..=not_after_ms).contains(&WallTime::now().as_millis()) {
         return Err(format!(
             "the certificate is valid only from {} to {}",
@@ -176,5 +189,5 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
             time::rfc3339(not_after_ms)
         ));
     }
-    Ok((pem, shown.view))
+    Ok((pem, server_cert.view))
 }

@@ -43,17 +43,15 @@ impl PresentedCredential {
             Some(caller) => Self::Nothing {
                 is_authenticated: caller.via != Via::Anonymous,
             },
-            None => bearer().map_or(
-                Self::Nothing {
+            None => match bearer() {
+                Some(token) => Self::Invalid(
+                    checksum::sha256(&[token.as_bytes()]),
+                    jwt::issuer(&token).map(Box::from),
+                ),
+                None => Self::Nothing {
                     is_authenticated: false,
                 },
-                |it| {
-                    Self::Invalid(
-                        checksum::sha256(&[it.as_bytes()]),
-                        jwt::issuer(&it).map(Box::from),
-                    )
-                },
-            ),
+            },
         }
     }
 }
@@ -231,8 +229,9 @@ impl Refusals {
         );
     }
 
-    /// This node's groups of refusals. `wanted` selects groups by whether they keep failing.
-    fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
+    /// Returns this node's groups of refusals. `include` selects groups by whether they keep
+    /// failing.
+    fn rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
         let steady_ms = SteadyTime::now().as_millis();
         let view = |(group, row): (&Group, &Row)| {
@@ -241,7 +240,7 @@ impl Refusals {
             let is_exempt_from_alarm =
                 is_cluster_failure(group.code) || group.code == "device_blocked";
             let keeps_failing = row.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
-            wanted(keeps_failing).then(|| RefusalView {
+            include(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
                 token: group.token.as_deref().map(str::to_owned),
                 token_state: group.token_state,

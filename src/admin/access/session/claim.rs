@@ -10,12 +10,12 @@ use ringfort_runtime::error::NodeError;
 /// The account under which wrong codes are throttled. It is not a valid user name.
 pub(super) const THROTTLED_AS: &str = "<claim>";
 
-/// Omits the characters that are easily confused: I and 1, O and 0.
+/// The symbols of a code. It omits those that are easily confused: I and 1, O and 0.
 const ALPHABET: &[u8; 32] = b"ABCDEFGHJKLMNPQRSTUVWXYZ23456789";
-/// Each has 5 random bits, 80 in total.
+/// The length of a code. Each symbol has 5 random bits, which makes 80 in total.
 const SYMBOLS: usize = 16;
-/// Symbols per group, for reading aloud.
-const GROUP: usize = 4;
+/// A code is split into groups so that it is easy to read aloud.
+const SYMBOLS_PER_GROUP: usize = 4;
 
 pub struct Claim {
     code: Redacted<String>,
@@ -31,9 +31,10 @@ impl Claim {
                     .unwrap_or_default(),
             )
         };
+
         let symbols: Vec<char> = random.iter().take(SYMBOLS).map(symbol).collect();
         let groups: Vec<String> = symbols
-            .chunks(GROUP)
+            .chunks(SYMBOLS_PER_GROUP)
             .map(|group| group.iter().collect())
             .collect();
         Self {
@@ -41,14 +42,14 @@ impl Claim {
         }
     }
 
-    fn fits(&self, given: &str) -> bool {
+    fn matches(&self, given: &str) -> bool {
         // Compare hashes, so that timing reveals nothing about the code.
-        normal_hash(given) == normal_hash(self.code.reveal())
+        normalized_hash(given) == normalized_hash(self.code.reveal())
     }
 }
 
-/// Ignores case, spaces and hyphens.
-fn normal_hash(code: &str) -> [u8; 32] {
+/// Hashes a code, ignoring case, spaces and hyphens.
+fn normalized_hash(code: &str) -> [u8; 32] {
     let symbols: String = code.chars().filter(|c| !matches!(c, '-' | ' ')).collect();
     checksum::sha256(&[symbols.to_uppercase().as_bytes()])
 }
@@ -65,6 +66,7 @@ impl Access {
         if !self.is_unclaimed() {
             return Ok(None);
         }
+
         let fresh = Claim::new(&random_secret()?);
         let mut claim = self.claim.lock();
         Ok(Some(claim.get_or_insert(fresh).code.clone()))
@@ -91,9 +93,9 @@ impl Access {
         }
     }
 
-    pub(super) fn fits_claim(&self, code: &str) -> bool {
+    pub(super) fn matches_claim_code(&self, code: &str) -> bool {
         let claim = self.claim.lock();
-        self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.fits(code))
+        self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.matches(code))
     }
 
     /// Discards the code, so that it stays invalid even if all users are removed later.
@@ -123,7 +125,7 @@ mod tests {
             code.replace('-', ""),
             code.replace('-', " "),
         ] {
-            assert!(claim.fits(&given), "{given}");
+            assert!(claim.matches(&given), "{given}");
         }
         for given in [
             "",
@@ -132,7 +134,7 @@ mod tests {
             &code[1..],
             &format!("{code}A"),
         ] {
-            assert!(!claim.fits(given), "{given}");
+            assert!(!claim.matches(given), "{given}");
         }
     }
 

@@ -19,7 +19,7 @@ const SIGN_IN_FREE_PER_ACCOUNT: u32 = 5;
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
 /// Failures per address before waits begin. Several people may share an address.
 const SIGN_IN_FREE_PER_ADDRESS: u32 = 20;
-/// The longest wait for one address. Others who share it must get a turn.
+/// The longest wait for one address. It is short, because other people may share the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
 /// The first wait; each further failure doubles it.
 const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
@@ -30,11 +30,11 @@ const SIGN_IN_RECORDS_MAX: usize = 20_000;
 /// The audit log gets at most one entry per account and address in this time. The next entry counts
 /// the rest.
 const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
-/// The longest extra delay of such an entry.
+/// How often pending failures are checked. It bounds the extra delay of their audit entry.
 const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Pairs of account and address that get their own entry. The rest share one, so that nobody can
-/// flood the audit log.
-const AUDIT_FAILURES_APART_MAX: usize = 8;
+/// The most pairs of account and address that get their own audit entry. The rest share one, so
+/// that nobody can flood the audit log.
+const AUDIT_FAILURE_GROUPS_MAX: usize = 8;
 
 /// An attempt that the throttle allowed.
 pub struct Attempt {
@@ -43,16 +43,17 @@ pub struct Attempt {
 }
 
 /// A group of failures in the audit log: the account or method, and the address.
-type Failed = (String, Option<IpAddr>);
+type FailureGroup = (String, Option<IpAddr>);
 
+/// Throttles sign-in attempts, and batches their failures for the audit log.
 pub struct Guard {
     secret: HmacKey,
     throttle: Throttle,
     /// Failures not yet in the audit log, by group. Those of groups that did not fit are counted in
     /// `others`. Both stay until the log has them.
-    untold: BTreeMap<Failed, u64>,
+    pending: BTreeMap<FailureGroup, u64>,
     others: u64,
-    told_ms: u64,
+    last_audit_ms: u64,
 }
 
 impl Guard {
@@ -62,9 +63,9 @@ impl Guard {
         Self {
             secret: HmacKey::new(secret),
             throttle,
-            untold: BTreeMap::new(),
+            pending: BTreeMap::new(),
             others: 0,
-            told_ms: 0,
+            last_audit_ms: 0,
         }
     }
 
@@ -82,6 +83,7 @@ impl Guard {
                 .mac_16(&[b"account", &address, account.as_bytes()]),
             address: self.secret.mac_16(&[b"address", &address]),
         };
+
         let first_ms = time::millis(SIGN_IN_WAIT_FIRST);
         let rule = |free, max| Rule {
             free,
@@ -98,72 +100,75 @@ impl Guard {
                 rule(SIGN_IN_FREE_PER_ADDRESS, SIGN_IN_WAIT_PER_ADDRESS_MAX),
             ),
         ];
-        let begun = self.throttle.begin(&keys, now_ms);
-        let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
-        begun
-            .map(|()| attempt)
-            .map_err(|wait| SignInError::TooMany {
-                retry_after_s: seconds(wait.ms),
-            })
+
+        match self.throttle.begin(&keys, now_ms) {
+            Ok(()) => Ok(attempt),
+            Err(wait) => Err(SignInError::TooMany {
+                retry_after_s: u32::try_from(wait.ms.div_ceil(1000)).unwrap_or(u32::MAX),
+            }),
+        }
     }
 
+    /// Clears the failures of the account at this address, and takes the attempt off the address's
+    /// count.
     pub fn succeeded(&mut self, attempt: &Attempt) {
         self.throttle.forget(&attempt.account);
         self.throttle.take_back(&attempt.address);
     }
 
     /// Takes back an attempt whose secret was never checked.
-    pub fn not_carried_out(&mut self, attempt: &Attempt) {
+    pub fn cancel(&mut self, attempt: &Attempt) {
         self.throttle.take_back(&attempt.account);
         self.throttle.take_back(&attempt.address);
     }
 
-    fn count(&mut self, failed: Failed) {
-        let room = self.untold.len() < AUDIT_FAILURES_APART_MAX;
-        match self.untold.get_mut(&failed) {
+    fn count(&mut self, failed: FailureGroup) {
+        let has_room = self.pending.len() < AUDIT_FAILURE_GROUPS_MAX;
+        match self.pending.get_mut(&failed) {
             Some(count) => *count += 1,
-            None if room => {
-                self.untold.insert(failed, 1);
+            None if has_room => {
+                self.pending.insert(failed, 1);
             }
             None => self.others += 1,
         }
     }
 
     /// The audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`].
-    fn tell(&mut self, now_ms: u64) -> Vec<(Option<Failed>, u64)> {
-        let nothing = self.untold.is_empty() && self.others == 0;
-        let told_lately =
-            self.told_ms != 0 && now_ms < self.told_ms + time::millis(AUDIT_FAILURES_EVERY);
-        if nothing || told_lately {
+    fn due_entries(&mut self, now_ms: u64) -> Vec<(Option<FailureGroup>, u64)> {
+        let is_empty = self.pending.is_empty() && self.others == 0;
+        let is_too_soon = self.last_audit_ms != 0
+            && now_ms < self.last_audit_ms + time::millis(AUDIT_FAILURES_EVERY);
+        if is_empty || is_too_soon {
             return Vec::new();
         }
-        self.told_ms = now_ms.max(1);
-        let apart = self
-            .untold
+
+        self.last_audit_ms = now_ms.max(1);
+        let grouped = self
+            .pending
             .iter()
             .map(|(failed, count)| (Some(failed.clone()), *count));
-        apart
+        grouped
             .chain((self.others > 0).then_some((None, self.others)))
             .collect()
     }
 
     /// Subtracts failures that the audit log has recorded.
-    fn told(&mut self, failed: Option<&Failed>, count: u64) {
+    fn mark_recorded(&mut self, failed: Option<&FailureGroup>, count: u64) {
         let Some(failed) = failed else {
             self.others = self.others.saturating_sub(count);
             return;
         };
-        if let Some(left) = self.untold.get_mut(failed) {
+        if let Some(left) = self.pending.get_mut(failed) {
             *left = left.saturating_sub(count);
             if *left == 0 {
-                self.untold.remove(failed);
+                self.pending.remove(failed);
             }
         }
     }
 }
 
 /// The address and text of an audit entry.
-fn in_words(failed: Option<&Failed>, count: u64) -> (Option<IpAddr>, String) {
+fn in_words(failed: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
     match failed {
         Some((how, from)) => (*from, format!("{count} failed to sign in {how}")),
         None => (
@@ -181,6 +186,7 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
         Some(IpAddr::V4(v4)) => (4, u128::from(v4.to_bits())),
         Some(IpAddr::V6(v6)) => (6, Ipv6Addr::to_bits(v6) >> 64),
     };
+
     let mut bytes = [kind; 17];
     for (to, from) in bytes.iter_mut().skip(1).zip(bits.to_be_bytes()) {
         *to = from;
@@ -198,7 +204,7 @@ impl Access {
     }
 
     /// Counts a failure and records it in the audit log, at once or within a minute.
-    pub(super) async fn note_failure(&self, account: &str, from: Option<IpAddr>) {
+    pub(super) async fn record_failure(&self, account: &str, from: Option<IpAddr>) {
         // The given name may be a password, so it is logged only if such a user exists.
         let how = match account {
             claim::THROTTLED_AS => "with a claim code".to_owned(),
@@ -207,6 +213,7 @@ impl Access {
             name if self.control.state().users.contains_key(name) => format!("as `{name}`"),
             _unknown => "as nobody of this cluster".to_owned(),
         };
+
         self.guard.lock().count((how, from));
         self.audit_failures().await;
     }
@@ -214,7 +221,7 @@ impl Access {
     /// Writes the pending failures to the audit log. If that fails or is cancelled, they are
     /// retried in a minute.
     pub(crate) async fn audit_failures(&self) {
-        let lines = self.guard.lock().tell(self.steady_ms());
+        let lines = self.guard.lock().due_entries(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);
             match self
@@ -222,7 +229,7 @@ impl Access {
                 .record_audit(&Caller::anonymous(from), AuditAction::Session, what)
                 .await
             {
-                Ok(()) => self.guard.lock().told(failed.as_ref(), count),
+                Ok(()) => self.guard.lock().mark_recorded(failed.as_ref(), count),
                 Err(error) => {
                     tracing::warn!(%error, "the audit could not be told of failed sign-ins")
                 }
@@ -256,10 +263,10 @@ mod tests {
     }
 
     /// Takes the due entries and marks them as recorded.
-    fn told(guard: &mut Guard, now_ms: u64) -> Vec<String> {
+    fn record_due(guard: &mut Guard, now_ms: u64) -> Vec<String> {
         let mut lines = Vec::new();
-        for (failed, count) in guard.tell(now_ms) {
-            guard.told(failed.as_ref(), count);
+        for (failed, count) in guard.due_entries(now_ms) {
+            guard.mark_recorded(failed.as_ref(), count);
             lines.push(in_words(failed.as_ref(), count).1);
         }
         lines
@@ -277,9 +284,12 @@ mod tests {
     #[test]
     fn one_address_does_not_hold_up_another_and_one_account_not_the_others() {
         let mut guard = Guard::new(&[7; 32]);
-        let taken = (0..1000)
-            .filter(|_| guard.begin("admin", ip("10.0.0.1"), 0).is_ok())
-            .count();
+        let mut taken = 0;
+        for _ in 0..1000 {
+            if guard.begin("admin", ip("10.0.0.1"), 0).is_ok() {
+                taken += 1;
+            }
+        }
         assert_eq!(taken, 6);
         assert!(guard.begin("admin", ip("10.0.0.2"), 0).is_ok());
         let others = (0..1000)
@@ -297,7 +307,7 @@ mod tests {
             guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
             guard.count(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
         }
-        let lines = told(&mut guard, 5);
+        let lines = record_due(&mut guard, 5);
         assert_eq!(lines.len(), 9);
         let counted: u64 = lines
             .iter()
@@ -305,26 +315,29 @@ mod tests {
             .sum();
         assert_eq!(counted, 1000);
         guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
-        assert!(guard.tell(59_000).is_empty());
-        assert_eq!(told(&mut guard, 60_005), ["1 failed to sign in as `ann`"]);
-        assert!(guard.tell(600_000).is_empty());
+        assert!(guard.due_entries(59_000).is_empty());
+        assert_eq!(
+            record_due(&mut guard, 60_005),
+            ["1 failed to sign in as `ann`"]
+        );
+        assert!(guard.due_entries(600_000).is_empty());
     }
 
     #[test]
-    fn what_the_audit_did_not_take_is_told_again() {
+    fn failures_that_the_audit_did_not_record_are_due_again() {
         let mut guard = Guard::new(&[7; 32]);
         let ann = || ("as `ann`".to_owned(), ip("10.0.0.1"));
         for round in 0..20_u32 {
             guard.count(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
             guard.count(ann());
         }
-        let refused = guard.tell(5);
+        let refused = guard.due_entries(5);
         assert_eq!(refused.iter().map(|(_, count)| count).sum::<u64>(), 40);
         // Meanwhile another failure arrives, and one of the entries is recorded after all.
         guard.count(ann());
-        guard.told(Some(&ann()), 20);
-        assert!(guard.tell(6).is_empty(), "not before its time");
-        let again = guard.tell(60_005);
+        guard.mark_recorded(Some(&ann()), 20);
+        assert!(guard.due_entries(6).is_empty(), "not before its time");
+        let again = guard.due_entries(60_005);
         assert_eq!(again.iter().map(|(_, count)| count).sum::<u64>(), 21);
         assert!(again.contains(&(Some(ann()), 1)), "{again:?}");
     }

@@ -26,24 +26,25 @@ pub(super) struct Link {
     pub user: String,
     /// The user's password hash when the link was made.
     pub password_hash: String,
-    /// Tells the user from a later one with the same name.
+    /// Distinguishes the user from a later one with the same name.
     user_made_ms: u64,
     basis_of_rights: String,
-    maker: IssuingAdmin,
-    until: Instant,
+    issuer: IssuingAdmin,
+    deadline: Instant,
 }
 
 impl Link {
-    /// Decided by the control state, because any node can change the user or the maker.
+    /// Checks the link against the control state, because any node can change the user or the admin
+    /// who issued the link.
     fn is_valid(&self, state: &State) -> bool {
         let user = state.users.get(&self.user);
-        self.until > time::mono()
+        self.deadline > time::mono()
             && user.is_some_and(|user| {
                 user.made_ms == self.user_made_ms && user.password_hash == self.password_hash
             })
             && user.is_some_and(|user| basis_of_rights(state, user) == self.basis_of_rights)
             && self
-                .maker
+                .issuer
                 .still_authorizes(state, WallTime::now().as_millis())
     }
 }
@@ -54,9 +55,9 @@ pub struct Links(BTreeMap<[u8; 32], Link>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInLink {
-    /// Not stored.
+    /// The link's secret. Only its hash is stored.
     pub code: Redacted<String>,
-    /// Wall clock time.
+    /// When the link expires.
     pub expires: WallTime,
 }
 
@@ -74,15 +75,17 @@ impl Access {
             what: "user",
             name: user.to_owned(),
         })?;
+
         let link = Link {
             user: user.to_owned(),
             password_hash: known.password_hash.clone(),
             user_made_ms: known.made_ms,
             basis_of_rights: basis_of_rights(&state, known),
-            maker: caller.as_maker(&state)?,
-            until: time::mono() + ttl,
+            issuer: caller.as_maker(&state)?,
+            deadline: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);
+
         self.drop_invalid_links();
         {
             let mut links = self.links.lock();
@@ -95,6 +98,7 @@ impl Access {
             }
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
+
         let what = format!("makes a one-time sign-in link for user `{user}`");
         self.control
             .submit_with_record(
@@ -104,6 +108,7 @@ impl Access {
                 Command::NoteAccess,
             )
             .await?;
+
         let expires = WallTime::now() + ttl;
         Ok(SignInLink {
             code: Redacted::new(code),
@@ -123,7 +128,8 @@ impl Access {
         if !self.links.lock().0.contains_key(&hash) {
             return Ok(None);
         }
-        // Another node may have removed the user or the maker a moment ago.
+
+        // Another node may have removed the user or the issuer a moment ago.
         self.control.group.catch_up().await?;
         let link = self.links.lock().0.remove(&hash);
         Ok(link.filter(|link| link.is_valid(&self.control.state())))

@@ -1,5 +1,6 @@
-//! Single sign-on with OpenID Connect. A sign-in that has begun lives only in the browser's cookie,
-//! so strangers fill no table, and any machine behind a load balancer can finish it.
+//! Implements single sign-on with OpenID Connect. A sign-in in progress is stored only in the
+//! browser's cookie, so unauthenticated requests fill no table, and any machine behind a load
+//! balancer can finish it.
 
 mod provider;
 pub mod tokens;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{Session, SignInError, signing_in};
+use super::{Session, SignInError, sign_in_caller};
 use crate::access::Access;
 use provider::{Failure, Person, Provider};
 use ringfort_base::time::{self, WallTime};
@@ -37,10 +38,11 @@ use ringfort_runtime::telemetry::Gauge;
 pub const CALLBACK: &str = "/sign-in/oidc/callback";
 /// The account under which failures are throttled. It is not a valid user name.
 pub(super) const THROTTLED_AS: &str = "<sign-on>";
-/// Anybody can begin a sign-in, so that asks the provider at most this often.
-const DESCRIPTION_KEPT: Duration = Duration::from_secs(5);
-/// Requests that wait for the provider. More would take the slots of devices.
-const AT_ONCE: usize = 16;
+/// How long a discovery result is reused. Anybody can begin a sign-in, so this limits the requests
+/// to the provider.
+const DISCOVERY_TTL: Duration = Duration::from_secs(5);
+/// The most requests that may wait for the provider. More would take the request slots of devices.
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The time between two checks of the provider: while it works, and while it fails.
 const CHECK_EVERY: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
 
@@ -50,7 +52,7 @@ pub struct Flow {
     secret: [u8; 32],
     /// The redirect URI.
     callback: String,
-    /// The page that the person wanted.
+    /// The page to open after the sign-in.
     pub next: String,
 }
 
@@ -72,14 +74,14 @@ impl Flow {
         codec::unseal(1, CALLBACK.as_bytes(), &codec::from_base64url(text)?).ok()
     }
 
-    /// What the provider sends back with the browser.
+    /// The `state` parameter, which the provider sends back with the browser.
     pub fn state(&self) -> String {
         let [state, ..] = self.proofs();
         state
     }
 
-    /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them
-    /// (Core, 15.5.2).
+    /// Derives the state, the nonce and the PKCE verifier. The cookie cannot be reconstructed from
+    /// the first two (OpenID Connect Core, 15.5.2).
     fn proofs(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -87,7 +89,7 @@ impl Flow {
 }
 
 /// The parameters with which the provider sends the browser back.
-pub struct Returned {
+pub struct CallbackParams {
     pub state: Option<String>,
     pub code: Option<String>,
     pub issuer: Option<String>,
@@ -95,14 +97,16 @@ pub struct Returned {
     pub error_description: Option<String>,
 }
 
-type Described = (Instant, Result<Arc<Provider>, String>);
+/// The time and the result of a discovery of the provider.
+type Discovery = (Instant, Result<Arc<Provider>, String>);
 
+/// Signs users in through the OpenID provider, and monitors that provider.
 pub struct SignOn {
     access: Arc<Access>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
-    places: Semaphore,
-    described: Mutex<Option<Described>>,
+    permits: Semaphore,
+    last_discovery: Mutex<Option<Discovery>>,
     failure: Mutex<Option<String>>,
     /// The redirect URI of the last sign-in, for the test.
     last_callback: Mutex<Option<String>>,
@@ -116,8 +120,8 @@ impl SignOn {
             access,
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
-            places: Semaphore::new(AT_ONCE),
-            described: Mutex::default(),
+            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            last_discovery: Mutex::default(),
             failure: Mutex::default(),
             last_callback: Mutex::default(),
             accepted: AtomicU64::new(0),
@@ -134,12 +138,12 @@ impl SignOn {
         let Some(options) = self.configuration.now().sign_on.clone() else {
             return Vec::new();
         };
-        let named = self
-            .described
+        let discovered = self
+            .last_discovery
             .lock()
             .as_ref()
             .and_then(|(_, provider)| Some(provider.as_ref().ok()?.urls()));
-        named
+        discovered
             .into_iter()
             .flatten()
             .chain([options.issuer])
@@ -150,70 +154,83 @@ impl SignOn {
         let provider = Box::pin(Provider::discover(self.configuration.now()))
             .await
             .map(Arc::new);
-        *self.described.lock() = Some((time::mono(), provider.clone()));
+        *self.last_discovery.lock() = Some((time::mono(), provider.clone()));
         provider
     }
 
-    /// Returns where the browser goes next.
+    /// Returns the provider's URL to which the browser is redirected.
     pub async fn begin(&self, flow: &Flow) -> Result<String, SignInError> {
         self.control.check_membership()?;
-        let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
-        let kept = self
-            .described
+        let _permit = self
+            .permits
+            .try_acquire()
+            .map_err(|_full| NodeError::Busy)?;
+
+        let cached = self
+            .last_discovery
             .lock()
             .clone()
-            .filter(|(at, _)| at.elapsed() < DESCRIPTION_KEPT);
-        let provider = if let Some((_, provider)) = kept {
+            .filter(|(at, _)| at.elapsed() < DISCOVERY_TTL);
+        let provider = if let Some((_, provider)) = cached {
             provider
         } else {
             self.discover().await
         };
+
         provider
             .map_err(Failure::Provider)
             .and_then(|it| it.sign_in_url(flow))
-            .map_err(|failure| self.note(failure))
+            .map_err(|failure| self.report_failure(failure))
     }
 
-    /// `flow` is `None` if the browser has no cookie of one.
+    /// Completes a sign-in when the browser returns. `flow` is `None` if the browser has no cookie
+    /// for it.
     pub async fn finish(
         &self,
         flow: Option<&Flow>,
-        returned: Returned,
+        params: CallbackParams,
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         self.control.check_membership()?;
-        let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
-        // Any web page can cause this, so it must not count against the address.
+        let _permit = self
+            .permits
+            .try_acquire()
+            .map_err(|_full| NodeError::Busy)?;
+
+        // Any web page can cause a wrong state, so that must not count against the address.
         let wrong =
             "the state is wrong: this browser did not begin the sign-in, or it took too long";
-        let flow = flow.filter(|flow| Some(flow.state()) == returned.state);
+        let flow = flow.filter(|flow| Some(flow.state()) == params.state);
         let flow = flow.ok_or_else(|| SignInError::Refused(wrong.to_owned()))?;
+
         let attempt = self.access.attempt(THROTTLED_AS, from)?;
-        let session = match Box::pin(self.identify(flow, returned)).await {
+        let session = match Box::pin(self.identify(flow, params)).await {
             Ok((options, person)) => {
                 *self.failure.lock() = None;
                 Box::pin(self.sign_in(&options, &person, from)).await
             }
-            Err(failure) => Err(self.note(failure)),
+            Err(failure) => Err(self.report_failure(failure)),
         };
+
         if session.is_ok() {
             self.accepted.fetch_add(1, Ordering::Relaxed);
             self.access.guard.lock().succeeded(&attempt);
         } else {
             self.failed.fetch_add(1, Ordering::Relaxed);
             if matches!(session, Err(SignInError::ProviderFails)) {
-                self.access.guard.lock().not_carried_out(&attempt);
+                self.access.guard.lock().cancel(&attempt);
             }
-            self.access.note_failure(THROTTLED_AS, from).await;
+            self.access.record_failure(THROTTLED_AS, from).await;
         }
         session
     }
 
-    /// Only admins learn why the provider fails, because the reason names servers of the site.
-    fn note(&self, failure: Failure) -> SignInError {
+    /// Logs a failure and turns it into the error for the user. Only admins learn why the provider
+    /// fails, because the reason names servers of the site.
+    fn report_failure(&self, failure: Failure) -> SignInError {
         match failure {
             Failure::Refused(why) => {
-                // The rest may quote a claim.
+                // Only the start of the reason is logged, because the rest may quote a claim.
                 tracing::warn!(
                     why = why.split(['`', ';']).next(),
                     "a single sign-on is refused"
@@ -221,14 +238,19 @@ impl SignOn {
                 SignInError::Refused(why)
             }
             Failure::Provider(why) | Failure::UnauthorizedClient(why) => {
-                self.note_provider(Some(why));
+                self.set_provider_failure(Some(why));
                 SignInError::ProviderFails
             }
         }
     }
 
-    fn note_provider(&self, failure: Option<String>) {
-        let failure = failure.filter(|_| self.is_set_up());
+    /// Sets or clears the failure that the alarm reports, and logs the start of a failure.
+    fn set_provider_failure(&self, failure: Option<String>) {
+        let failure = if failure.is_some() && self.is_set_up() {
+            failure
+        } else {
+            None
+        };
         if std::mem::replace(&mut *self.failure.lock(), failure.clone()).is_none()
             && let Some(error) = failure
         {
@@ -239,17 +261,17 @@ impl SignOn {
     async fn identify(
         &self,
         flow: &Flow,
-        returned: Returned,
+        params: CallbackParams,
     ) -> Result<(SignOnOptions, Person), Failure> {
         let refused = |why: &str| Failure::Refused(why.to_owned());
-        let Some(code) = returned.code else {
-            let description = returned
+        let Some(code) = params.code else {
+            let description = params
                 .error_description
                 .map(|text| format!(": {text:.300}"))
                 .unwrap_or_default();
             let error = one_line(&format!(
                 "`{:.60}`{description}",
-                returned.error.unwrap_or_default()
+                params.error.unwrap_or_default()
             ));
             tracing::info!(
                 error = private(&error),
@@ -259,10 +281,11 @@ impl SignOn {
                 "the provider has refused it; it answers {error}"
             )));
         };
+
         // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
         let provider = self.discover().await.map_err(Failure::Provider)?;
-        // RFC 9207.
-        if returned
+        // Checking the issuer prevents mix-up attacks (RFC 9207).
+        if params
             .issuer
             .is_some_and(|issuer| issuer != provider.options.issuer)
         {
@@ -292,14 +315,14 @@ impl SignOn {
         let name = sign_on::user_name(&state, &mark, &person.name);
         let name =
             name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
-        let caller = signing_in(&name, from);
+        let caller = sign_in_caller(&name, from);
 
         let groups = match &person.groups {
             Ok(groups) => groups,
             // Keycloak leaves out an empty list. The user stays, because `oidc_claim` may be wrong.
             Err(why) => {
                 self.end_sessions(&caller, &name).await?;
-                return Err(self.note(Failure::Refused(format!(
+                return Err(self.report_failure(Failure::Refused(format!(
                     "{why}; Ringfort reads the claim `{}`",
                     options.claim
                 ))));
@@ -319,8 +342,9 @@ impl SignOn {
             let why = format!(
                 "none of your groups has a right here; an admin can name one of {groups:.1000} in `oidc_scopes`"
             );
-            return Err(self.note(Failure::Refused(why)));
+            return Err(self.report_failure(Failure::Refused(why)));
         }
+
         if state
             .users
             .get(&name)
@@ -352,7 +376,7 @@ impl SignOn {
             .await
     }
 
-    /// The last admin keeps the user and its scopes, but loses its sessions.
+    /// Changes or removes a user. The last admin keeps its user and scopes, but loses its sessions.
     async fn change_user(
         &self,
         caller: &Caller,
@@ -364,6 +388,7 @@ impl SignOn {
             self.access.end_revoked(caller).await;
             return Ok(changed.map(drop)?);
         };
+
         self.end_sessions(caller, &name).await?;
         Err(SignInError::Refused(
             "your groups no longer make you an admin, and the cluster needs another one first"
@@ -386,7 +411,8 @@ impl SignOn {
         Ok(())
     }
 
-    /// Redeems a code that cannot exist. A provider checks the client first (RFC 6749, 4.1.3).
+    /// Tests the settings by redeeming a code that cannot exist. This reveals a refused client,
+    /// because a provider checks the client before the code (RFC 6749, 4.1.3).
     pub async fn test(&self) -> Result<String, String> {
         let last_callback = self.last_callback.lock().clone();
         let mut is_conclusive = true;
@@ -418,8 +444,9 @@ impl SignOn {
                 Ok(_) => Err("it accepts a code that it never issued".to_owned()),
             }
         };
+
         let tested = Box::pin(tested).await;
-        self.note_provider(if is_conclusive {
+        self.set_provider_failure(if is_conclusive {
             tested.clone().err()
         } else {
             None
@@ -427,8 +454,8 @@ impl SignOn {
         tested
     }
 
-    /// Notices a failure before somebody needs to sign in, and its end. Without a provider it only
-    /// waits for one.
+    /// Checks the provider periodically, to detect a failure before somebody needs to sign in, and
+    /// to detect the recovery. While no provider is configured, it only waits for new settings.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         loop {
@@ -437,24 +464,30 @@ impl SignOn {
                 let settings = settings.borrow_and_update();
                 settings.sign_on.is_some() && settings.after_promotion.is_none()
             };
-            *self.described.lock() = None;
+
+            *self.last_discovery.lock() = None;
             if !is_set_up {
-                self.note_provider(None);
+                self.set_provider_failure(None);
             } else if self.failure.lock().is_some() {
-                let _is_noted = self.test().await;
+                let _already_recorded = self.test().await;
             } else if let Err(why) = self.discover().await {
-                self.note_provider(Some(why));
+                self.set_provider_failure(Some(why));
             }
-            let [working, failing] = CHECK_EVERY;
+
+            let [interval_while_working, interval_while_failing] = CHECK_EVERY;
             let began = time::mono();
             while timeout(
-                if is_set_up { failing } else { Duration::MAX },
+                if is_set_up {
+                    interval_while_failing
+                } else {
+                    Duration::MAX
+                },
                 settings.changed(),
             )
             .await
             .is_err()
             {
-                if began.elapsed() >= working || self.failure.lock().is_some() {
+                if began.elapsed() >= interval_while_working || self.failure.lock().is_some() {
                     break;
                 }
             }

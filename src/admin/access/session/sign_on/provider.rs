@@ -1,6 +1,6 @@
-//! Talks to an OpenID provider: the authorization code flow with PKCE. The crate `openidconnect`
-//! makes the requests and checks the tokens. This file gives it our way to the network, and
-//! describes its errors.
+//! Runs the authorization code flow with PKCE against an OpenID provider. The crate `openidconnect`
+//! makes the requests and checks the tokens. This file supplies its HTTP client, and describes its
+//! errors.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,9 +32,9 @@ use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::mail::one_line;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
-/// For each request. A person waits for up to four.
+/// The timeout of each request. A sign-in waits for up to four of them.
 const TIMEOUT: Duration = Duration::from_secs(8);
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 type Client = openidconnect::Client<
     EmptyAdditionalClaims,
@@ -63,25 +63,25 @@ pub(super) struct Person {
 }
 
 pub(super) enum Failure {
-    /// Nobody can sign in.
+    /// The provider fails, so nobody can sign in.
     Provider(String),
     /// The provider refuses the client. Some do so also for a redirect URI that they do not know.
     UnauthorizedClient(String),
-    /// This answer proves nothing.
+    /// Only this sign-in is refused, because the response does not prove an identity.
     Refused(String),
 }
 
 /// The provider as it describes itself at one moment, with its keys.
 pub(super) struct Provider {
-    network: Network,
+    http_client: HttpClient,
     metadata: CoreProviderMetadata,
     pub(super) options: SignOnOptions,
 }
 
-/// Follows no redirect, and calls only what `may_call` allows.
-struct Network(Arc<Settings>);
+/// An HTTP client that follows no redirect, and calls only what `may_call` allows.
+struct HttpClient(Arc<Settings>);
 
-impl Network {
+impl HttpClient {
     fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
         let endpoint = Endpoint::new(url, &self.0.may_call)?;
         if endpoint.is_tls || endpoint.is_loopback() {
@@ -95,18 +95,21 @@ impl Network {
         let (head, body) = request.into_parts();
         let mut endpoint = self.endpoint(&head.uri.to_string())?;
         let stream = self.0.configured().calls.connect(&mut endpoint).await?;
-        let headers = Vec::from_iter(
-            head.headers
-                .iter()
-                .map(|(name, it)| (name.as_str(), String::from_utf8_lossy(it.as_bytes()).into())),
-        );
+
+        let headers = Vec::from_iter(head.headers.iter().map(|(name, value)| {
+            (
+                name.as_str(),
+                String::from_utf8_lossy(value.as_bytes()).into(),
+            )
+        }));
         let mut response = endpoint
             .request(stream, head.method, &headers, body.into())
             .await?;
+
         let mut body = Vec::new();
         while let Some(piece) = response.next_chunk().await? {
             body.extend_from_slice(&piece);
-            if body.len() > ANSWER_BYTES_MAX {
+            if body.len() > RESPONSE_BYTES_MAX {
                 return Err("its answer has more than 1 MiB".to_owned());
             }
         }
@@ -114,16 +117,16 @@ impl Network {
     }
 }
 
-impl<'c> AsyncHttpClient<'c> for Network {
+impl<'c> AsyncHttpClient<'c> for HttpClient {
     type Error = io::Error;
     type Future = BoxFuture<'c, io::Result<HttpResponse>>;
 
     fn call(&'c self, request: HttpRequest) -> Self::Future {
-        let late = |_| Err(format!("it does not answer in {} s", TIMEOUT.as_secs()));
+        let timed_out = |_| Err(format!("it does not answer in {} s", TIMEOUT.as_secs()));
         Box::pin(async move {
             timeout(TIMEOUT, self.exchange(request))
                 .await
-                .unwrap_or_else(late)
+                .unwrap_or_else(timed_out)
                 .map_err(io::Error::other)
         })
     }
@@ -141,8 +144,9 @@ impl Provider {
             .ok_or("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")?;
         let issuer = IssuerUrl::new(options.issuer.clone())
             .map_err(|error| format!("`oidc_issuer`: {error}"))?;
-        let network = Network(settings);
-        let metadata = CoreProviderMetadata::discover_async(issuer, &network).await.map_err(|error| match error {
+
+        let http_client = HttpClient(settings);
+        let metadata = CoreProviderMetadata::discover_async(issuer, &http_client).await.map_err(|error| match error {
             DiscoveryError::Request(error) => error.to_string(),
             DiscoveryError::Validation(why) => {
                 format!(
@@ -167,13 +171,13 @@ impl Provider {
             );
         }
         Ok(Self {
-            network,
+            http_client,
             metadata,
             options,
         })
     }
 
-    /// What a sign-in calls besides the issuer.
+    /// The URLs that a sign-in calls besides the issuer's.
     pub(super) fn urls(&self) -> Vec<String> {
         let Self { metadata, .. } = self;
         let optional = [
@@ -188,7 +192,7 @@ impl Provider {
     }
 
     fn client(&self, flow: &Flow) -> Result<Client, Failure> {
-        let back = RedirectUrl::new(flow.callback.clone())
+        let redirect_url = RedirectUrl::new(flow.callback.clone())
             .map_err(|error| Failure::Refused(error.to_string()))?;
         let secret = self
             .options
@@ -198,21 +202,24 @@ impl Provider {
         let methods = self.metadata.token_endpoint_auth_methods_supported();
         let has_basic =
             methods.is_none_or(|all| all.contains(&CoreClientAuthMethod::ClientSecretBasic));
+
         let client = Client::from_provider_metadata(
             self.metadata.clone(),
             ClientId::new(self.options.client.clone()),
             secret,
         );
-        Ok(client.set_redirect_uri(back).set_auth_type(if has_basic {
-            AuthType::BasicAuth
-        } else {
-            AuthType::RequestBody
-        }))
+        Ok(client
+            .set_redirect_uri(redirect_url)
+            .set_auth_type(if has_basic {
+                AuthType::BasicAuth
+            } else {
+                AuthType::RequestBody
+            }))
     }
 
     /// Where the browser goes to sign in.
     pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, Failure> {
-        // Some providers tell the groups only for a scope of that name, and others refuse a scope
+        // Some providers return the groups only for a scope of that name, and others refuse a scope
         // that they do not know.
         let is_offered = |name: &&str| {
             self.metadata
@@ -221,6 +228,7 @@ impl Provider {
                     all.iter().any(|it| it.as_str() == *name)
                 })
         };
+
         let mut scopes =
             BTreeSet::from_iter(self.options.request_scopes.iter().map(String::as_str));
         if scopes.is_empty() {
@@ -230,7 +238,7 @@ impl Provider {
                     .filter(is_offered),
             );
         }
-        // The library adds it.
+        // The library adds this scope itself.
         scopes.remove("openid");
 
         let [state, nonce, verifier] = flow.proofs();
@@ -254,12 +262,13 @@ impl Provider {
         let [.., verifier] = flow.proofs();
         let request = client.exchange_code(AuthorizationCode::new(code.to_owned()));
         let request = request.map_err(|error| Failure::Provider(error.to_string()))?;
-        let answer = request
+        let response = request
             .set_pkce_verifier(PkceCodeVerifier::new(verifier))
-            .request_async(&self.network)
+            .request_async(&self.http_client)
             .await;
 
-        // It names the cause, such as an expired secret. It may also quote the request.
+        // The provider's description names the cause, such as an expired secret. It may also quote
+        // the request, so it is dropped if it contains the secret.
         let description = |error: &StandardErrorResponse<CoreErrorResponseType>| {
             let text = error.error_description()?;
             let is_safe = self
@@ -269,12 +278,12 @@ impl Provider {
                 .is_none_or(|secret| !text.contains(secret.reveal()));
             is_safe.then(|| format!("; it says {}", private(&one_line(&format!("{text:.300}")))))
         };
-        answer.map_err(|error| match error {
-            RequestTokenError::ServerResponse(answer) => match answer.error() {
+        response.map_err(|error| match error {
+            RequestTokenError::ServerResponse(response) => match response.error() {
                 CoreErrorResponseType::InvalidGrant | CoreErrorResponseType::InvalidRequest => {
                     Failure::Refused(format!(
                         "the provider does not accept this code, which may be used or too old{}",
-                        description(&answer).unwrap_or_default()
+                        description(&response).unwrap_or_default()
                     ))
                 }
                 other @ (CoreErrorResponseType::InvalidClient
@@ -285,7 +294,7 @@ impl Provider {
                     let why = format!(
                         "it answers `{:.40}`; check `oidc_client` and `oidc_secret`{}",
                         other.as_ref(),
-                        description(&answer).unwrap_or_default()
+                        description(&response).unwrap_or_default()
                     );
                     if *other == CoreErrorResponseType::UnauthorizedClient {
                         Failure::UnauthorizedClient(why)
@@ -303,6 +312,7 @@ impl Provider {
 
     pub(super) async fn identify(&self, flow: &Flow, code: &str) -> Result<Person, Failure> {
         let tokens = self.redeem(flow, code).await?;
+
         let refused = |why: String| {
             Failure::Refused(format!("the provider's ID token is refused: {why:.400}"))
         };
@@ -310,6 +320,7 @@ impl Provider {
             .id_token
             .as_deref()
             .ok_or_else(|| refused("there is none".to_owned()))?;
+
         let [_, nonce, _] = flow.proofs();
         let verified = IdToken::parse(token)
             .and_then(|it| it.verify(&self.metadata, &self.options, &Nonce::new(nonce)));
@@ -317,11 +328,11 @@ impl Provider {
 
         let claim = &self.options.claim;
         let may_be_unverified = claim == "email" && claims.get("email_verified").is_none();
-        let mut all = vec![claims];
-        let lacks_groups = sign_on::groups_among(&all, claim) == Err(NoGroups::Missing);
-        if lacks_groups || may_be_unverified || sign_on::name_among(&all).is_none() {
+        let mut claim_sets = vec![claims];
+        let lacks_groups = sign_on::groups_among(&claim_sets, claim) == Err(NoGroups::Missing);
+        if lacks_groups || may_be_unverified || sign_on::name_among(&claim_sets).is_none() {
             match self.user_info(&tokens, &subject).await {
-                Ok(claims) => all.extend(claims),
+                Ok(claims) => claim_sets.extend(claims),
                 Err(why) if lacks_groups || may_be_unverified => {
                     let claim = if lacks_groups {
                         claim
@@ -339,16 +350,19 @@ impl Provider {
             }
         }
 
-        let name = sign_on::name_among(&all).unwrap_or(&subject).to_owned();
+        let name = sign_on::name_among(&claim_sets)
+            .unwrap_or(&subject)
+            .to_owned();
         Ok(Person {
             name,
-            groups: sign_on::groups_among(&all, claim),
+            groups: sign_on::groups_among(&claim_sets, claim),
             subject,
         })
     }
 
-    /// By the standard, the code flow gives most claims only here (Core, 5.4). `None` if the
-    /// provider has no such endpoint.
+    /// Fetches the claims of the user info endpoint. By the standard, the code flow gives most
+    /// claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider has no such
+    /// endpoint.
     async fn user_info(&self, tokens: &Tokens, subject: &str) -> Result<Option<Value>, String> {
         let Some(url) = self.metadata.userinfo_endpoint() else {
             return Ok(None);
@@ -362,7 +376,7 @@ impl Provider {
             .body(Vec::new());
 
         let response = self
-            .network
+            .http_client
             .call(request.map_err(|error| error.to_string())?)
             .await
             .map_err(|error| error.to_string())?;

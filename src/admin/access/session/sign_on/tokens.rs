@@ -79,7 +79,7 @@ pub struct IdToken<'t> {
     signed: &'t str,
     signature: Vec<u8>,
     claims: Map<String, Value>,
-    /// With only [`PROOF_CLAIMS`].
+    /// A copy of the token with only the [`PROOF_CLAIMS`].
     proof: CoreIdToken,
 }
 
@@ -170,22 +170,21 @@ impl<'t> IdToken<'t> {
             return Err("it is unsigned, or the provider does not list its algorithm");
         }
 
-        let fits = |key: &CoreJsonWebKey| {
+        let is_signed_by = |key: &CoreJsonWebKey| {
             key.verify_signature(alg, self.signed.as_bytes(), &self.signature)
                 .is_ok()
         };
         let is_valid = if alg.uses_shared_secret() {
-            options
-                .secret
-                .as_ref()
-                .is_some_and(|secret| fits(&CoreJsonWebKey::new_symmetric(secret.reveal().into())))
+            options.secret.as_ref().is_some_and(|secret| {
+                is_signed_by(&CoreJsonWebKey::new_symmetric(secret.reveal().into()))
+            })
         } else {
             provider
                 .jwks()
                 .keys()
                 .iter()
                 .filter(|key| kid.is_none() || key.key_id() == kid.as_ref())
-                .any(fits)
+                .any(is_signed_by)
         };
         if is_valid {
             Ok(())
