@@ -40,7 +40,7 @@ use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
 pub use refused::RefusedView;
 pub use ringfort_proto::register::Stored;
-pub use view::{Filter, IdView, ProgramRef};
+pub use view::{IdFilter, IdView, ProgramRef};
 
 pub struct Registers {
     control: Arc<Control>,
@@ -48,25 +48,25 @@ pub struct Registers {
     cluster: Arc<Cluster>,
     keys: Keys,
     programs: Programs,
-    counts: Mutex<Counts>,
+    counts: Mutex<RegisterCounts>,
 }
 
-/// Counts since this process began.
+/// The counters of all registers on this node since its process started.
 #[derive(Debug, Clone, Default)]
-pub struct Counts {
+pub struct RegisterCounts {
     pub takes: u64,
-    /// Takes of ids that their holder had not released.
+    /// The number of takes of an id that its holder had not released.
     pub takeovers: u64,
     pub saves: u64,
     pub refused: u64,
-    /// Refused states that were evicted by newer ones of their id.
+    /// The number of refused states that newer ones of the same id evicted.
     pub dropped: u64,
     /// The register of the last refused save, and its time by the steady clock.
     pub last_refused: Option<(String, SteadyTime)>,
 }
 
 #[derive(Debug)]
-pub enum Take {
+pub enum TakeOutcome {
     Taken {
         fence: u64,
         etag: String,
@@ -76,38 +76,40 @@ pub enum Take {
 }
 
 #[derive(Debug)]
-pub enum Save {
+pub enum SaveOutcome {
     Saved {
         etag: String,
     },
-    /// Has the current fence, and the name under which the refused state is kept.
+    /// The save used an old fence. `fence` is the current one, and `kept` is the name under which
+    /// the refused state is stored.
     Fenced {
         fence: u64,
         kept: String,
     },
-    /// The fence is current, but another save came in between. Has the current ETag.
+    /// The fence is current, but another save came in between. `etag` is the current ETag.
     Changed {
         etag: String,
     },
 }
 
 #[derive(Debug)]
-pub enum Release {
+pub enum ReleaseOutcome {
     Done,
     Fenced { fence: u64 },
 }
 
-/// An id as one read found it.
-struct Found {
-    /// Taken after the read, so that it has the floor that goes with the row.
+/// The row of an id, with what is needed to replace it conditionally.
+struct FoundRow {
+    /// The view is taken after the read, so that its fence floor is at least as new as the row.
     view: Arc<View>,
     key: IndexKey,
     floor: u64,
-    /// None if the id has no row yet.
+    /// The ETag of the row, or `None` if the id has no row yet.
     etag: Option<String>,
     row: Row,
 }
 
+/// Returns the register's fence floor. Fences up to the floor are void.
 fn floor_of(view: &View, key: &IndexKey) -> u64 {
     view.state
         .sections
@@ -118,7 +120,7 @@ fn floor_of(view: &View, key: &IndexKey) -> u64 {
         .unwrap_or(0)
 }
 
-fn register<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
+fn register_bucket<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
     let bucket = view.named(name)?;
     if bucket.definition.kind == Kind::Register {
         return Ok(bucket);
@@ -138,7 +140,7 @@ fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeE
     })
 }
 
-fn put_json(value: &impl serde::Serialize) -> Action {
+fn json_put_action(value: &impl serde::Serialize) -> Action {
     let body = Blob(serde_json::to_vec(value).unwrap_or_default().into());
     Action::Put {
         content_type: "application/json".to_owned(),
@@ -147,9 +149,9 @@ fn put_json(value: &impl serde::Serialize) -> Action {
     }
 }
 
-/// Ends the retries of a request whose row keeps changing.
-fn check_time(began: SteadyTime) -> Result<(), NodeError> {
-    if SteadyTime::now() < began + OPERATION_BUDGET {
+/// Fails once the operation's time is used up, which ends the retries on a row that keeps changing.
+fn check_retry_budget(started_at: SteadyTime) -> Result<(), NodeError> {
+    if SteadyTime::now() < started_at + OPERATION_BUDGET {
         Ok(())
     } else {
         Err(NodeError::Busy)
@@ -173,18 +175,18 @@ impl Registers {
         }
     }
 
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> RegisterCounts {
         self.counts.lock().clone()
     }
 
     async fn index_key(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(
-            register(&*self.control.view_with_bucket(name).await?, name)?.id,
+            register_bucket(&*self.control.view_with_bucket(name).await?, name)?.id,
             id,
         ))
     }
 
-    async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
+    async fn find(&self, name: &str, id: &Key) -> Result<FoundRow, NodeError> {
         let key = self.index_key(name, id).await?;
         let value = self.keys.strong().read(&key).await?;
         let view = self.control.view();
@@ -193,7 +195,7 @@ impl Registers {
             .map(from_json)
             .transpose()?
             .unwrap_or_default();
-        Ok(Found {
+        Ok(FoundRow {
             floor: floor_of(&view, &key),
             view,
             key,
@@ -202,78 +204,88 @@ impl Registers {
         })
     }
 
-    /// Stores the row, and returns its ETag; none if it has changed since it was found.
-    async fn replace(&self, name: &str, found: &Found) -> Result<Option<String>, NodeError> {
+    /// Stores the row and returns its ETag. Returns `None` if the row or the fence floor has
+    /// changed since the read.
+    async fn replace(&self, name: &str, found: &FoundRow) -> Result<Option<String>, NodeError> {
         let if_match = found.etag.clone().map(|etag| vec![etag]);
+
         let options = WriteOptions {
             if_absent: if_match.is_none(),
             if_match,
             ..WriteOptions::default()
         };
         let update = self.keys.update_of(
-            register(&found.view, name)?,
+            register_bucket(&found.view, name)?,
             &found.key,
-            put_json(&found.row),
+            json_put_action(&found.row),
             options,
         )?;
         match Box::pin(self.keys.write_strong(&found.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // With a new floor its fence is void already, and a lost row may have had the same.
+            // A new floor voids the fence of this row, and a lost row may have had the same fence.
             Ok(_) if floor_of(&self.control.view(), &found.key) != found.floor => Ok(None),
             written => Ok(Some(written?.1)),
         }
     }
 
-    /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the
-    /// holder gets the same fence.
+    /// Gives an id to a program session, unless another running session holds it. A retry is safe,
+    /// because the holder gets the same fence.
     pub async fn take(
         &self,
         caller: &Caller,
         name: &str,
         id: &Key,
-        life: &Life,
-    ) -> Result<Take, NodeError> {
-        let began = SteadyTime::now();
-        let own = life.to_string();
+        session: &Life,
+    ) -> Result<TakeOutcome, NodeError> {
+        let started_at = SteadyTime::now();
+        let session_id = session.to_string();
         if !caller.may(Need::Data) {
-            Box::pin(self.programs.check_is_known(life, &own)).await?;
+            Box::pin(self.programs.check_is_known(session, &session_id)).await?;
         }
+
         loop {
             let mut found = self.find(name, id).await?;
-            self.programs.enrol(life, &own, found.key.bucket()).await?;
+            self.programs
+                .enrol(session, &session_id, found.key.bucket())
+                .await?;
+
             let holder = found.row.holder(found.floor);
-            if let Some((_, etag)) = holder
-                .filter(|holder| *holder == own)
-                .zip(found.etag.clone())
+            if let Some(etag) = found.etag.clone()
+                && holder == Some(session_id.as_str())
             {
                 // A release of this holder may have timed out, and must not take effect after this
                 // grant.
                 let settled = Box::pin(self.keys.strong().read_settled(&found.key)).await?;
                 if settled.is_some_and(|value| operation::etag(value.dot) == etag) {
-                    return Ok(Take::Taken {
+                    return Ok(TakeOutcome::Taken {
                         fence: found.row.fence,
                         etag,
                         state: found.row.state(),
                     });
                 }
-                check_time(began)?;
+
+                check_retry_budget(started_at)?;
                 continue;
             }
+
             if let Some(holder) = holder
                 && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?
             {
                 let mut view = self.view_of(id, &found).await;
-                view.holder
-                    .iter_mut()
-                    .for_each(|holder| holder.silent_ms = Some(silent_ms));
-                return Ok(Take::Held(Box::new(view)));
+                if let Some(holder) = &mut view.holder {
+                    holder.silent_ms = Some(silent_ms);
+                }
+
+                return Ok(TakeOutcome::Held(Box::new(view)));
             }
+
             let is_takeover = holder.is_some();
-            found.row.take(life, found.floor, self.cluster.time_ms());
+            found.row.take(session, found.floor, self.cluster.time_ms());
             if let Some(etag) = self.replace(name, &found).await? {
                 let mut counts = self.counts.lock();
                 counts.takes += 1;
                 counts.takeovers += u64::from(is_takeover);
+
                 self.outcomes.add(
                     &Outcome::new(
                         "granted ids",
@@ -282,13 +294,14 @@ impl Registers {
                     ),
                     1,
                 );
-                return Ok(Take::Taken {
+                return Ok(TakeOutcome::Taken {
                     fence: found.row.fence,
                     etag,
                     state: found.row.state(),
                 });
             }
-            check_time(began)?;
+
+            check_retry_budget(started_at)?;
         }
     }
 
@@ -302,52 +315,61 @@ impl Registers {
         fence: u64,
         if_match: &[String],
         state: Stored,
-    ) -> Result<Save, NodeError> {
-        let began = SteadyTime::now();
+    ) -> Result<SaveOutcome, NodeError> {
+        let started_at = SteadyTime::now();
+
         loop {
             let mut found = self.find(name, id).await?;
-            let Some(etag) = found
-                .etag
-                .clone()
-                .filter(|_| found.row.may_save(fence, found.floor))
-            else {
-                Box::pin(self.drop_oldest_refused(&found.key, fence, &state)).await?;
-                let kept =
-                    Box::pin(self.keep(&found.key, caller.name.to_string(), fence, &state)).await?;
-                let mut counts = self.counts.lock();
-                counts.refused += 1;
-                counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
-                return Ok(Save::Fenced {
-                    fence: found.row.fence,
-                    kept,
-                });
+            let etag = match found.etag.clone() {
+                Some(etag) if found.row.may_save(fence, found.floor) => etag,
+                _ => {
+                    Box::pin(self.drop_oldest_refused(&found.key, fence, &state)).await?;
+                    let kept = Box::pin(self.store_refused(
+                        &found.key,
+                        caller.name.to_string(),
+                        fence,
+                        &state,
+                    ))
+                    .await?;
+
+                    let mut counts = self.counts.lock();
+                    counts.refused += 1;
+                    counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
+                    return Ok(SaveOutcome::Fenced {
+                        fence: found.row.fence,
+                        kept,
+                    });
+                }
             };
             if !if_match.iter().any(|named| named == "*" || *named == etag) {
                 let is_repeat = found.row.state().as_ref() == Some(&state);
                 return Ok(if is_repeat {
-                    Save::Saved { etag }
+                    SaveOutcome::Saved { etag }
                 } else {
-                    Save::Changed { etag }
+                    SaveOutcome::Changed { etag }
                 });
             }
+
             found.row.set_state(Some(&state));
             if let Some(etag) = self.replace(name, &found).await? {
                 self.counts.lock().saves += 1;
-                return Ok(Save::Saved { etag });
+                return Ok(SaveOutcome::Saved { etag });
             }
-            check_time(began)?;
+
+            check_retry_budget(started_at)?;
         }
     }
 
-    /// Safe to retry.
-    pub async fn let_go(
+    /// Releases an id that is held under `fence`. A retry is safe.
+    pub async fn release(
         &self,
         name: &str,
         id: &Key,
         fence: u64,
         drops_state: bool,
-    ) -> Result<Release, NodeError> {
-        let began = SteadyTime::now();
+    ) -> Result<ReleaseOutcome, NodeError> {
+        let started_at = SteadyTime::now();
+
         loop {
             let mut found = self.find(name, id).await?;
             let row = &mut found.row;
@@ -356,54 +378,61 @@ impl Registers {
                     && fence > found.floor
                     && !(drops_state && row.size().is_some());
                 return Ok(if is_repeat {
-                    Release::Done
+                    ReleaseOutcome::Done
                 } else {
-                    Release::Fenced { fence: row.fence }
+                    ReleaseOutcome::Fenced { fence: row.fence }
                 });
             }
+
             row.free();
             if drops_state {
                 row.set_state(None);
             }
+
             if self.replace(name, &found).await?.is_some() {
-                return Ok(Release::Done);
+                return Ok(ReleaseOutcome::Done);
             }
-            check_time(began)?;
+
+            check_retry_budget(started_at)?;
         }
     }
 
-    /// Takes an id from its holder.
+    /// Frees an id on behalf of an operator, whichever program holds it.
     pub async fn free(&self, caller: &Caller, name: &str, id: &Key) -> Result<(), NodeError> {
         self.audit(caller, "frees an id", name, id).await?;
-        let began = SteadyTime::now();
+        let started_at = SteadyTime::now();
+
         loop {
             let mut found = self.find(name, id).await?;
             if found.row.holder(found.floor).is_none() {
                 return Ok(());
             }
+
             found.row.free();
             if self.replace(name, &found).await?.is_some() {
                 return Ok(());
             }
-            check_time(began)?;
+
+            check_retry_budget(started_at)?;
         }
     }
 
-    /// Runs before the change. It names the id by its hash, because ids may identify people.
+    /// Writes the audit entry, which must precede the change. The entry names the id by its hash,
+    /// because ids may identify people.
     async fn audit(
         &self,
         caller: &Caller,
-        does: &str,
+        action_text: &str,
         name: &str,
         id: &Key,
     ) -> Result<(), NodeError> {
         let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
-        let words = format!("{does} in register `{name}` (id {hash:016x})");
+        let description = format!("{action_text} in register `{name}` (id {hash:016x})");
         self.control
             .record_audit(
                 caller,
                 AuditAction::WriteData.on(ResourceKind::Bucket, name),
-                words,
+                description,
             )
             .await
     }

@@ -27,8 +27,8 @@ use parking_lot::{Mutex, MutexGuard};
 use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
-pub use self::orders::{Listing, Order, Selection};
-pub use self::pull::Pull;
+pub use self::orders::{EventSelection, Listing, SinkOrder};
+pub use self::pull::PullOptions;
 use self::view::Defined;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::rng;
@@ -60,9 +60,9 @@ use ringfort_runtime::outcomes::Outcomes;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// The timeout for a response from another node.
-const ASK_BUDGET: Duration = Duration::from_secs(5);
-/// Concurrent quorum reads or writes per job.
-const AT_ONCE: usize = 256;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most quorum reads or writes that one job runs concurrently.
+const CONCURRENCY_MAX: usize = 256;
 
 pub struct SinkService {
     control: Arc<Control>,
@@ -78,11 +78,12 @@ pub struct SinkService {
     backlog: Mutex<Backlog>,
     /// The members that were up when the backlog was last arranged.
     arranged_for: Mutex<Vec<NodeId>>,
-    /// Whether the backlog has all that the disk holds.
+    /// Whether the backlog has been loaded from the disk.
     is_loaded: AtomicBool,
-    /// When the last save began. One runs at a time, so that each replaces the one before.
+    /// When the last save began. The lock allows one save at a time, so that each replaces the one
+    /// before.
     saving: tokio::sync::Mutex<SteadyTime>,
-    /// One lease at a time, so that two consumers get different entries.
+    /// The lock allows one lease at a time, so that two consumers get different entries.
     leasing: tokio::sync::Mutex<()>,
     /// Why the last request of each push sink failed.
     errors: Mutex<BTreeMap<String, String>>,
@@ -100,23 +101,23 @@ pub enum SinkAction {
     Remove { accept_loss: bool },
 }
 
-/// One bucket of a sink.
+/// One bucket of a sink, with the id of its feed and of its change log.
 #[derive(Debug, Clone)]
-struct Fed {
+struct BucketFeed {
     bucket: String,
     id: SinkId,
     log: BucketId,
 }
 
-fn feeds_of(state: &State, sink: &Sink) -> Vec<Fed> {
-    let fed = |(bucket, feed): (&String, &sink::Feed)| {
-        Some(Fed {
+fn feeds_of(state: &State, sink: &Sink) -> Vec<BucketFeed> {
+    let bucket_feed = |(bucket, feed): (&String, &sink::Feed)| {
+        Some(BucketFeed {
             bucket: bucket.clone(),
             id: feed.id,
             log: state.log_id(bucket)?,
         })
     };
-    sink.feeds.iter().filter_map(fed).collect()
+    sink.feeds.iter().filter_map(bucket_feed).collect()
 }
 
 fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
@@ -174,36 +175,42 @@ impl SinkService {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
         let authorization = document.authorization(&definition)?;
+
         self.control.group.catch_up().await?;
         let view = self.control.view();
-        let mut made = None;
-        document
-            .buckets
-            .iter()
-            .try_for_each(|bucket| view.named(bucket).map(drop))?;
-        let known = view.state.sink(name).ok();
+        let mut new_secret = None;
+        for bucket in &document.buckets {
+            view.named(bucket)?;
+        }
+
+        let existing = view.state.sink(name).ok();
         if let Some(url) = definition.http_url() {
             Endpoint::new(url, &self.settings.borrow().may_call)
                 .map_err(|why| invalid("to", why))?;
-            if document.secret.is_none() && known.is_none_or(|known| known.secret.is_none()) {
+            if document.secret.is_none()
+                && existing.is_none_or(|existing| existing.secret.is_none())
+            {
                 let key = rng::array::<32>().map_err(|source| NodeError::Io {
                     doing: "making a secret",
                     source,
                 })?;
-                made = Some(sink::secret_of(&key));
+                new_secret = Some(sink::secret_of(&key));
             }
         }
-        if let Some(known) = known {
-            let left_out = feeds_of(&view.state, known)
+
+        if let Some(existing) = existing {
+            let removed_feeds = feeds_of(&view.state, existing)
                 .into_iter()
-                .filter(|fed| !document.buckets.contains(&fed.bucket));
-            for fed in left_out {
-                self.check_delivered(name, &fed).await?;
+                .filter(|bucket_feed| !document.buckets.contains(&bucket_feed.bucket));
+
+            for bucket_feed in removed_feeds {
+                self.check_delivered(name, &bucket_feed).await?;
             }
         }
+
         let name = name.to_owned();
         let buckets = document.buckets;
-        let secret = document.secret.or(made.clone().map(Secret::new));
+        let secret = document.secret.or(new_secret.clone().map(Secret::new));
         let command = match document.authorization {
             Some(_) => SinkCommand::PutAuthorized {
                 name,
@@ -220,14 +227,16 @@ impl SinkService {
                 paused: false,
             },
         };
+
         let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Made;
         Ok(Defined {
             is_new,
-            secret: made,
+            secret: new_secret,
         })
     }
 
-    /// A removal that would lose changes fails with 409, unless it accepts the loss.
+    /// Pauses, resumes, copies or removes a sink. A removal that would lose changes fails with 409,
+    /// unless it accepts the loss.
     pub async fn act(
         &self,
         caller: &Caller,
@@ -236,10 +245,11 @@ impl SinkService {
     ) -> Result<(), NodeError> {
         let (_, feeds) = self.find(name).await?;
         if action == (SinkAction::Remove { accept_loss: false }) {
-            for fed in &feeds {
-                self.check_delivered(name, fed).await?;
+            for bucket_feed in &feeds {
+                self.check_delivered(name, bucket_feed).await?;
             }
         }
+
         let name = name.to_owned();
         let command = match action {
             SinkAction::Pause | SinkAction::Resume => SinkCommand::Pause {
@@ -255,8 +265,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can go
-    /// without a loss to its sinks.
+    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can be
+    /// removed without a loss to its sinks.
     pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0
         {
@@ -269,8 +279,8 @@ impl SinkService {
             .into())
     }
 
-    /// The keys with an outbox. A logged version stays in its outbox for a moment, so this waits
-    /// for that.
+    /// Counts the keys with an outbox. A logged version stays in its outbox for a moment, so a
+    /// count above zero is repeated after a pause.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -283,38 +293,44 @@ impl SinkService {
         Ok(count)
     }
 
-    async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
-        // Outboxes come first, because their versions move to the log.
-        let mut open = self.count_outboxes(&fed.bucket).await?;
-        for (node, answer) in self
-            .ask_all(SinkRequest::Open {
-                feed: fed.id,
-                log: fed.log,
+    /// Fails unless the sink has delivered every change of this bucket, and all nodes agree on
+    /// which members are up.
+    async fn check_delivered(&self, name: &str, bucket_feed: &BucketFeed) -> Result<(), NodeError> {
+        // Count the outboxes before the logs, because their versions move to the log.
+        let mut undelivered = self.count_outboxes(&bucket_feed.bucket).await?;
+        for (node, response) in self
+            .request_all(SinkRequest::Open {
+                feed: bucket_feed.id,
+                log: bucket_feed.log,
             })
             .await
         {
-            let SinkResponse::Open(count, up) = answer else {
+            let SinkResponse::Open(count, up) = response else {
                 return Err(self.unavailable(node));
             };
+
             if up != self.members_up() {
                 return Err(self.unavailable(node));
             }
-            open += count;
+
+            undelivered += count;
         }
+
         let why = format!(
-            "sink `{name}` has not delivered {open} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
+            "sink `{name}` has not delivered {undelivered} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
              {name} --accept-loss`",
-            fed.bucket
+            bucket_feed.bucket
         );
-        if open == 0 {
+        if undelivered == 0 {
             Ok(())
         } else {
             Err(Reason::Conflict.because(why).into())
         }
     }
 
-    /// A sink that is missing here may have been made at another node a moment ago.
-    async fn find(&self, name: &str) -> Result<(Sink, Vec<Fed>), NodeError> {
+    /// Returns a sink and its feeds. If this node lacks the sink, it catches up first, because
+    /// another node may just have created it.
+    async fn find(&self, name: &str) -> Result<(Sink, Vec<BucketFeed>), NodeError> {
         if self.control.state().sink(name).is_err() {
             self.control.catch_up_if_possible().await;
         }
@@ -323,7 +339,8 @@ impl SinkService {
         Ok((sink.clone(), feeds_of(&state, sink)))
     }
 
-    /// The backlog, with all that has become durable until now.
+    /// Locks the backlog, after applying the log events that have become durable since the last
+    /// call.
     fn backlog(&self) -> MutexGuard<'_, Backlog> {
         let mut backlog = self.backlog.lock();
         for event in self.store.log_events().take() {
@@ -346,16 +363,18 @@ impl SinkService {
             .collect()
     }
 
-    async fn ask(&self, node: NodeId, request: SinkRequest) -> SinkResponse {
+    /// Sends a request to a node, which may be this one. A failure or timeout yields `NotNow`.
+    async fn request_node(&self, node: NodeId, request: SinkRequest) -> SinkResponse {
         if node == self.cluster.who.node {
-            return self.answer(request).await;
+            return self.handle_request(request).await;
         }
+
         match self
             .cluster
-            .request(node, Request::Sink(Box::new(request)), ASK_BUDGET)
+            .request(node, Request::Sink(Box::new(request)), REQUEST_TIMEOUT)
             .await
         {
-            Some(Response::Sink(answer)) => *answer,
+            Some(Response::Sink(response)) => *response,
             _ => SinkResponse::NotNow,
         }
     }
@@ -368,26 +387,33 @@ impl SinkService {
         }
     }
 
-    async fn ask_all(&self, request: SinkRequest) -> Vec<(NodeId, SinkResponse)> {
+    /// Sends a request to all members that are up.
+    async fn request_all(&self, request: SinkRequest) -> Vec<(NodeId, SinkResponse)> {
         let nodes = self.members_up();
-        let answers = join_all(nodes.iter().map(|node| self.ask(*node, request.clone()))).await;
-        nodes.into_iter().zip(answers).collect()
+        let responses = join_all(
+            nodes
+                .iter()
+                .map(|node| self.request_node(*node, request.clone())),
+        )
+        .await;
+        nodes.into_iter().zip(responses).collect()
     }
 
     /// Handles a request from another node or this one.
-    pub async fn answer(&self, request: SinkRequest) -> SinkResponse {
+    pub async fn response(&self, request: SinkRequest) -> SinkResponse {
         if !self.is_ready().await {
             return SinkResponse::NotNow;
         }
+
         match request {
             SinkRequest::Status => {
-                self.learn_changes();
+                self.read_changed_progress();
                 SinkResponse::Status(self.count_backlog())
             }
             SinkRequest::Save if self.save().await => SinkResponse::Done,
             SinkRequest::Save => SinkResponse::NotNow,
             SinkRequest::Open { feed, log } => {
-                self.learn_changes();
+                self.read_changed_progress();
                 let count = self.backlog().count(feed, log);
                 SinkResponse::Open(
                     count.waiting + count.parked,
@@ -408,21 +434,23 @@ impl SinkService {
                         .collect(),
                 )
             }
-            SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
-            SinkRequest::Waiting { sink, after, limit } => self.waiting_here(&sink, after, limit),
-            SinkRequest::Leased { sink, lease } => self.leased_here(&sink, lease),
-            SinkRequest::Withhold { sink, lease, keys } => self.withhold_here(&sink, lease, &keys),
+            SinkRequest::Parked { sink, after, limit } => self.handle_parked(&sink, after, limit),
+            SinkRequest::Waiting { sink, after, limit } => self.handle_waiting(&sink, after, limit),
+            SinkRequest::Leased { sink, lease } => self.handle_leased(&sink, lease),
+            SinkRequest::Withhold { sink, lease, keys } => {
+                self.handle_withhold(&sink, lease, &keys)
+            }
             SinkRequest::Take {
                 sink,
                 limit,
                 bytes_max,
                 lease_ms,
-            } => self.lease_here(&sink, limit, bytes_max, lease_ms).await,
+            } => self.handle_take(&sink, limit, bytes_max, lease_ms).await,
             SinkRequest::Confirm {
                 sink,
                 lease,
                 refused,
-            } => self.confirm_here(&sink, lease, &refused).await,
+            } => self.handle_confirm(&sink, lease, &refused).await,
             SinkRequest::Outboxes { bucket, after } => self
                 .outboxes
                 .page(bucket, after)
@@ -440,8 +468,8 @@ impl SinkService {
         }
     }
 
-    /// Whether this node's backlog is loaded and it is serving. Waits briefly, because the first
-    /// sink loads just after it is created.
+    /// Returns whether this node has loaded its backlog and is serving. It waits briefly, because
+    /// the backlog is loaded just after the first sink is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_loaded.load(Ordering::Acquire) {

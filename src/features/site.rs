@@ -1,7 +1,7 @@
 //! The link to a second site. Each direction is the pull sink [`SITE`] of the sending cluster. The
-//! site that ran `link` calls the other (`driver` and `flow`, over a `line`), which `answer`s. Both
-//! read and merge objects through `transfer`. [`ringfort_proto::site::exchange`] explains why
-//! nothing deleted comes back.
+//! site that ran `link` makes the calls (modules `driver` and `flow`, over a connection from
+//! `line`), and the other site handles them (`answer`). Both read and merge objects through
+//! `transfer`. [`ringfort_proto::site::exchange`] explains why no deleted value comes back.
 
 mod answer;
 mod compare;
@@ -73,10 +73,11 @@ impl SiteService {
         }
     }
 
-    /// The keys that a purge must keep, in the buckets that this node owns. Blocks.
+    /// Returns the keys that a purge must keep because the other site lacks their changes, in the
+    /// buckets that this node owns. This function blocks.
     pub fn unsent(&self, partition: PartitionId) -> Unsent {
         let view = self.control.view();
-        let me = self.cluster.who.node;
+        let own_id = self.cluster.who.node;
         let sent = view
             .state
             .site_link()
@@ -86,7 +87,7 @@ impl SiteService {
                 .state
                 .buckets
                 .get(name)
-                .filter(|it| view.assignment(partition).is_owner(me, it.numbers))?;
+                .filter(|it| view.assignment(partition).is_owner(own_id, it.numbers))?;
             Some((bucket.id, self.sinks.waiting_keys(name, partition)))
         };
         Unsent(
@@ -110,7 +111,7 @@ impl SiteService {
             .ok_or_else(missing)?)
     }
 
-    /// The highest level of the objects that this site takes.
+    /// Returns the highest format level of objects that this site accepts.
     fn level(&self) -> Level {
         if self.control.state().level() >= Level::FOUR {
             Level::FOUR
@@ -128,7 +129,7 @@ impl SiteService {
     }
 }
 
-/// The other site refused, or was not reached.
+/// Makes the error for a call that the other site refused or did not receive.
 fn failed(why: impl Into<String>) -> NodeError {
     NodeError::OtherSite(why.into())
 }

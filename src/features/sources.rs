@@ -1,6 +1,6 @@
 //! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The
-//! task service calls `run` for each try, which `fetch`es the file and lets `mirror` remove what
-//! vanished.
+//! task service calls the module `run` for each try. It gets the file through `fetch`, and removes
+//! the rows that the file lacks through `mirror`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl Sources {
             == Applied::Made)
     }
 
-    /// Whether this machine can run the source.
+    /// Fails unless this machine can run the source.
     pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
         if let Some(unknown) = definition
             .encoding
@@ -105,7 +105,9 @@ impl Sources {
             )
             .into());
         }
-        // Only some machines may reach the file, and the other fields can be changed on any.
+
+        // Check `from` only when it changes: only some machines may reach the file, but the other
+        // fields can be changed on any.
         if !self
             .control
             .state()

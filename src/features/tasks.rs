@@ -43,13 +43,14 @@ mod runner;
 pub mod saved;
 pub mod view;
 
-/// Workers that wait at one node: a quarter of its requests, so that devices still get in.
+/// The most workers that wait at one node. It is a quarter of the node's requests, so that devices
+/// are still admitted.
 const TASK_WAITERS_MAX: usize = 256;
 
 pub struct TaskService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    /// For the ledgers.
+    /// Reads and writes the ledgers.
     keys: Keys,
     /// Runs the tasks that are sources.
     sources: Arc<Sources>,
@@ -63,8 +64,8 @@ pub struct TaskService {
     waiters: Semaphore,
     /// Each call to a program holds a read lock.
     calls: RwLock<()>,
-    /// When and why this node has last failed to connect to each task's program. A ledger may quote
-    /// the program, so it cannot serve a bundle.
+    /// When and why this node last failed to connect to each task's program. A bundle needs this,
+    /// because a ledger may quote the program.
     connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
 }
 
@@ -78,14 +79,14 @@ pub enum TaskAction {
 
 impl TaskAction {
     /// Parses the last segment of a route.
-    pub fn named(word: &str) -> Result<Self, NodeError> {
-        match word {
+    pub fn named(segment: &str) -> Result<Self, NodeError> {
+        match segment {
             "run" => Ok(Self::Run),
             "pause" => Ok(Self::Pause),
             "resume" => Ok(Self::Resume),
             _ => Err(NodeError::NotFound {
                 what: "action",
-                name: word.to_owned(),
+                name: segment.to_owned(),
             }),
         }
     }
@@ -151,21 +152,20 @@ impl TaskService {
         }
 
         let definition = Box::new(document.parse()?);
-        if let Some(url) = definition
-            .call
-            .as_ref()
-            .filter(|_| definition.export().is_none())
+        if let Some(url) = &definition.call
+            && definition.export().is_none()
         {
             self.endpoint(url)
                 .map_err(|reason| TaskError::invalid("call", reason))?;
         }
+
         let command = TaskCommand::Put {
             name: name.to_owned(),
             definition,
             fence_floor: 0,
             at_ms: self.cluster.time_ms(),
         };
-        Ok(self.order(caller, command).await? == Applied::Made)
+        Ok(self.submit(caller, command).await? == Applied::Made)
     }
 
     /// Restores a task, with fences above those that the lost cluster issued after the backup. An
@@ -193,7 +193,7 @@ impl TaskService {
             fence_floor,
             at_ms: self.cluster.time_ms(),
         };
-        self.order(caller, command).await?;
+        self.submit(caller, command).await?;
         if is_paused {
             self.act(caller, name, TaskAction::Pause).await
         } else {
@@ -231,10 +231,10 @@ impl TaskService {
                 name: name.to_owned(),
             },
         };
-        self.order(caller, command).await.map(drop)
+        self.submit(caller, command).await.map(drop)
     }
 
-    async fn order(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
+    async fn submit(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
         let applied = self.control.submit(caller, Command::Task(command)).await?;
         self.follow_definitions().await;
         Ok(applied)
@@ -243,25 +243,25 @@ impl TaskService {
     async fn follow_definitions(&self) {
         let cluster = &self.shared;
         let local = &self.local;
-        let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
+        let _retried_at_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
     }
 
     /// Begins a try for a worker. Returns `None` if none is due within `wait`.
     pub async fn take(
         &self,
         name: &str,
-        life: Life,
+        session: Life,
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
-        let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
-        let _place = place.transpose().map_err(|_full| NodeError::Busy)?;
-        self.take_try(name, &self.holder(Some(life)), wait).await
+        let permit = (!wait.is_zero()).then(|| self.waiters.try_acquire());
+        let _permit = permit.transpose().map_err(|_full| NodeError::Busy)?;
+        self.take_try(name, &self.holder(Some(session)), wait).await
     }
 
-    fn holder(&self, life: Option<Life>) -> Holder {
+    fn holder(&self, session: Option<Life>) -> Holder {
         Holder {
             node: self.cluster.who.name.clone(),
-            life,
+            life: session,
             ticket: draw(),
         }
     }
@@ -272,7 +272,7 @@ impl TaskService {
         holder: &Holder,
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         let stamp = |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
         let mut is_repeated = false;
         while !self.is_stopping() {
@@ -283,25 +283,29 @@ impl TaskService {
                 holder: holder.clone(),
                 is_repeated,
             };
-            let response = match self.ask_scheduler(dispatcher, request).await {
+            let response = match self.request_scheduler(dispatcher, request).await {
                 // The try may have begun, and only this holder gets it.
-                Err(NodeError::NoControl { .. }) if began.elapsed() < wait => continue,
+                Err(NodeError::NoControl { .. }) if started_at.elapsed() < wait => continue,
                 response => response?,
             };
             if let TaskResponse::Lease(lease) = response {
                 return Ok(Some(lease));
             }
+
             let TaskResponse::Wait { ms } = response else {
                 break;
             };
+
             tokio::select! {
-                () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(began.elapsed()))) => {}
-                () = dispatcher.until(|tasks| stamp(tasks) != seen) => {}
+                () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(started_at.elapsed()))) => {}
+                () = dispatcher.wait_until(|tasks| stamp(tasks) != seen) => {}
                 () = self.stopping.begun() => {}
             }
-            if began.elapsed() >= wait {
+
+            if started_at.elapsed() >= wait {
                 break;
             }
+
             is_repeated = true;
         }
         Ok(None)
@@ -314,8 +318,9 @@ impl TaskService {
             fence,
         };
         let response = self
-            .ask_scheduler(self.dispatcher_of(name), request)
+            .request_scheduler(self.dispatcher_of(name), request)
             .await?;
+
         if let TaskResponse::Lease(lease) = response {
             Ok(lease)
         } else {
@@ -342,7 +347,7 @@ impl TaskService {
     /// task. May fail with [`TaskError::NameTaken`].
     pub async fn beat_program(
         &self,
-        life: Life,
+        session: Life,
         url: Option<String>,
         is_new: bool,
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
@@ -350,21 +355,23 @@ impl TaskService {
         let local = &self.local;
         let request = TaskRequest::Program {
             program: Program {
-                life,
+                life: session,
                 node: self.cluster.who.name.clone(),
                 url,
             },
             is_new,
         };
-        let began = time::mono();
+        let started_at = time::mono();
         let mut lease_ms = u64::MAX;
         let mut all = BTreeMap::new();
-        for dispatcher in (!is_new && local.tasks().is_used())
-            .then_some(local)
-            .into_iter()
-            .chain([cluster])
-        {
-            match self.ask_scheduler(dispatcher, request.clone()).await {
+        let dispatchers: &[&Dispatcher] = if !is_new && local.tasks().is_used() {
+            &[local, cluster]
+        } else {
+            &[cluster]
+        };
+
+        for dispatcher in dispatchers {
+            match self.request_scheduler(dispatcher, request.clone()).await {
                 Ok(TaskResponse::Program {
                     good_for_ms,
                     fences,
@@ -377,55 +384,65 @@ impl TaskService {
                 other => return Err(other.err().unwrap_or_else(no_scheduler)),
             }
         }
-        Ok((lease_ms.saturating_sub(time::millis(began.elapsed())), all))
+
+        Ok((
+            lease_ms.saturating_sub(time::millis(started_at.elapsed())),
+            all,
+        ))
     }
 
-    /// Asks the cluster's scheduler about programs and their lives.
-    pub(crate) async fn ask_about_lives(
+    /// Sends a request about programs and their sessions to the cluster's scheduler.
+    pub(crate) async fn request_shared_scheduler(
         &self,
         request: TaskRequest,
     ) -> Result<TaskResponse, NodeError> {
-        self.ask_scheduler(&self.shared, request).await
+        self.request_scheduler(&self.shared, request).await
     }
 
-    /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer
-    /// counts from now.
-    async fn ask_scheduler(
+    /// Repeats a request until a scheduler is ready, for as long as an election takes. The time of
+    /// a lease in the response is reduced by the time that the request took.
+    async fn request_scheduler(
         &self,
         dispatcher: &Dispatcher,
         request: TaskRequest,
     ) -> Result<TaskResponse, NodeError> {
-        let began = time::mono();
-        while began.elapsed() < CONTROL_TIMEOUT {
-            let asked_at = BootTime::now();
+        let started_at = time::mono();
+
+        while started_at.elapsed() < CONTROL_TIMEOUT {
+            let sent_at = BootTime::now();
             let other =
                 self.control.group.leader().filter(|leader| {
                     *leader != self.cluster.who.node && dispatcher.on() == On::One
                 });
+
             let mut response = match other {
-                Some(leader) => self.ask_leader(leader, request.clone()).await,
+                Some(leader) => self.request_leader(leader, request.clone()).await,
                 None => self.dispatch(dispatcher, request.clone()).await,
             };
             if let TaskResponse::Refused(error) = response {
                 return Err(error.into());
             }
+
             if let TaskResponse::Lease(lease) = &mut response {
                 lease.good_for_ms = lease
                     .good_for_ms
-                    .saturating_sub(time::millis(asked_at.elapsed()));
+                    .saturating_sub(time::millis(sent_at.elapsed()));
             }
+
             if response != TaskResponse::NotReady {
                 return Ok(response);
             }
+
             sleep(CONTROL_TICK).await;
         }
+
         Err(no_scheduler())
     }
 
-    async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
-        let within = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
+    async fn request_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
+        let leader_timeout = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(within);
+        let left_ms = time::millis(leader_timeout);
         let request = Request::Task(Box::new(request));
         let body = RequestFrame {
             epoch: 0,
@@ -437,12 +454,15 @@ impl TaskService {
             request,
         }
         .encode();
-        let mut answer = self
+
+        let mut response = self
             .cluster
-            .send_request(leader, Lane::Requests, body, within);
-        // A frozen leader never answers, and heartbeats must reach its successor in time.
+            .send_request(leader, Lane::Requests, body, leader_timeout);
+
+        // Stop waiting when the leader changes. A frozen leader never responds, and heartbeats must
+        // reach its successor in time.
         while self.control.group.leader().is_none_or(|now| now == leader) {
-            match timeout(CONTROL_TICK, &mut answer).await {
+            match timeout(CONTROL_TICK, &mut response).await {
                 Ok(Ok(ResponseFrame {
                     response: Response::Task(response),
                     ..
@@ -451,10 +471,11 @@ impl TaskService {
                 Err(_not_yet) => {}
             }
         }
+
         TaskResponse::NotReady
     }
 
-    pub async fn answer(&self, request: TaskRequest) -> TaskResponse {
+    pub async fn handle_request(&self, request: TaskRequest) -> TaskResponse {
         self.dispatch(&self.shared, request).await
     }
 

@@ -12,8 +12,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
-/// How far ahead the time on disk is. A busy node writes it once per this interval, and a restart
-/// takes about as long.
+/// How far the time on disk is ahead of the keys. A busy node writes it once per this interval, and
+/// a restart takes about as long.
 const AHEAD_MS: u64 = 1000;
 
 pub struct Topics {
@@ -36,10 +36,12 @@ impl Topics {
         }
     }
 
-    /// A key with the cluster's time, so that one wrong clock among several has no effect.
+    /// Returns the next key. It uses the cluster's time, so that one wrong clock among several has
+    /// no effect.
     pub async fn next_name(&self) -> Result<String, NodeError> {
         let mut sequence = self.sequence.lock().await;
         let (name, ms) = sequence.next(self.cluster.time_ms(), draw());
+
         // A file from before a large correction of the clock protects nothing.
         let is_covered = move |until_ms: u64| (ms + 1..=ms + STEP_BACK_MS_MAX).contains(&until_ms);
         if !self

@@ -1,6 +1,6 @@
 //! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a
-//! `driver` on this node while somebody here watches it. [`ringfort_proto::watch`] explains the
-//! promise.
+//! `driver` on this node while a client of this node watches it. [`ringfort_proto::watch`] explains
+//! the guarantees.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ mod relay;
 pub mod subscription;
 pub mod waiter;
 
-/// Buckets that the clients of one node watch. Each has a poll open at every owner.
+/// The most buckets that the clients of one node may watch. Each has a poll open at every owner.
 const WATCHED_BUCKETS_MAX: usize = 64;
 
 /// Notifies this node's clients of changes anywhere in the cluster.
@@ -44,17 +44,17 @@ pub struct Watches {
     cluster: Arc<Cluster>,
     keys: Keys,
     stopping: Stopping,
-    buckets: Mutex<BTreeMap<BucketId, Arc<Watched>>>,
+    buckets: Mutex<BTreeMap<BucketId, Arc<WatchedBucket>>>,
     events: AtomicU64,
     resets: AtomicU64,
 }
 
-struct Watched {
-    /// Random. Event numbers are valid only together with this id.
+struct WatchedBucket {
+    /// A random id. Event numbers are valid only together with it.
     id: u64,
     bucket: BucketId,
     clients: Mutex<Clients>,
-    /// It counts in the share of the caller that started it.
+    /// Counts the watch against the share of the caller that started it.
     _started_by: Option<Part>,
 }
 
@@ -80,7 +80,7 @@ impl Watches {
         }
     }
 
-    /// The number of a bucket that may be watched.
+    /// Returns the id of a bucket that may be watched.
     async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
         Ok(self
             .control
@@ -97,13 +97,13 @@ impl Watches {
         bucket: BucketId,
         share: Option<&Arc<Share>>,
         add: impl FnOnce(&mut Clients) -> T,
-    ) -> Result<(Arc<Watched>, T), NodeError> {
+    ) -> Result<(Arc<WatchedBucket>, T), NodeError> {
         let mut buckets = self.buckets.lock();
         let is_new = !buckets.contains_key(&bucket);
-        let started_by = share
-            .filter(|_| is_new)
-            .map(|share| share.take(Pool::Watches, 1))
-            .transpose()?;
+        let started_by = match share {
+            Some(share) if is_new => Some(share.take(Pool::Watches, 1)?),
+            _ => None,
+        };
         if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
             let why = format!(
                 "clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most"
@@ -112,8 +112,9 @@ impl Watches {
                 .because(why)
                 .into());
         }
+
         let watched = buckets.entry(bucket).or_insert_with(|| {
-            let watched = Arc::new(Watched {
+            let watched = Arc::new(WatchedBucket {
                 id: draw(),
                 bucket,
                 clients: Mutex::default(),
@@ -121,7 +122,8 @@ impl Watches {
             });
             let watches = Arc::clone(self);
             let driven = Arc::clone(&watched);
-            // After a panic it starts again, with a reset.
+
+            // After a panic the driver restarts, and begins with a reset.
             worker::keep("watch", move || {
                 driver::run(Arc::clone(&watches), Arc::clone(&driven))
             });
@@ -132,7 +134,7 @@ impl Watches {
     }
 
     /// Ends the watch of a bucket that is gone, or that nobody has watched for a while.
-    fn try_to_end(&self, watched: &Watched, is_gone: bool) -> bool {
+    fn try_to_end(&self, watched: &WatchedBucket, is_gone: bool) -> bool {
         let mut buckets = self.buckets.lock();
         let now = SteadyTime::now();
         let mut clients = watched.clients.lock();
@@ -144,23 +146,26 @@ impl Watches {
                     + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
         if is_gone || is_idle {
             buckets.remove(&watched.bucket);
+
             // This closes every signal, which notifies the clients.
             *clients = Clients::default();
         }
+
         is_gone || is_idle
     }
 
     /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go
     /// to another node, and `Forbidden` or `NotAMember` if it has lost access.
     pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
-        let mut moved = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         loop {
             self.control.recheck_access(caller)?;
             if self.cluster.sends_away() {
                 return Ok(());
             }
+
             tokio::select! {
-                _never_closed = moved.changed() => {}
+                _never_closed = control_changes.changed() => {}
                 () = self.stopping.begun() => return Ok(()),
             }
         }
@@ -183,6 +188,7 @@ impl Subsystem for Watches {
                 count as u64,
             ))
         };
+
         // The watchers of a queue are its idle workers.
         self.control
             .state()

@@ -1,4 +1,4 @@
-//! What operators see of registers: metrics, the alarm for refused saves, and the part of a bundle.
+//! The metrics of registers, the alarm for refused saves, and their part of a support bundle.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// How long a refused save keeps the alarm raised.
-const ALARM_FOR: Duration = Duration::from_secs(600);
+const ALARM_DURATION: Duration = Duration::from_secs(600);
 
 impl Registers {
-    fn finding(&self, me: Subject) -> Option<Finding> {
-        finding(self.counts().last_refused?, me, SteadyTime::now())
+    fn finding(&self, subject: Subject) -> Option<Finding> {
+        finding(self.counts().last_refused?, subject, SteadyTime::now())
     }
 }
 
@@ -54,11 +54,11 @@ impl Subsystem for Registers {
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().collect()
+    fn own_findings(&self, subject: Subject) -> Vec<Finding> {
+        self.finding(subject).into_iter().collect()
     }
 
-    /// Only counts: ids and states are the customer's data.
+    /// The bundle gets only counts, because ids and states are the customer's data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("registers", async {
             let counts = self.counts();
@@ -69,13 +69,13 @@ impl Subsystem for Registers {
 
 fn finding(
     (register, refused_at): (String, SteadyTime),
-    me: Subject,
+    subject: Subject,
     now: SteadyTime,
 ) -> Option<Finding> {
-    (now.since(refused_at) < ALARM_FOR).then(|| {
+    (now.since(refused_at) < ALARM_DURATION).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
         let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
-        Finding::new(Code::SavesFenced, me, cause, to_do).about([ResourceKind::Bucket.named(&register)])
+        Finding::new(Code::SavesFenced, subject, cause, to_do).about([ResourceKind::Bucket.named(&register)])
     })
 }
 

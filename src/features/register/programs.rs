@@ -1,5 +1,5 @@
-//! What a node knows of the programs that hold ids. Only the control leader receives their
-//! heartbeats, so the node caches its list. Lookups and refused takes then cost the leader nothing.
+//! A node's cached list of the programs that hold ids. Only the control leader receives their
+//! heartbeats, and the cache spares it a request for each lookup and each refused take.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,69 +20,80 @@ use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// How long a copy of the list is used.
-const FRESH_FOR: Duration = Duration::from_millis(250);
-/// Lookups wait this long for a leader, and then use the old copy for [`AFTER_FAILURE`].
-const ASK_WITHIN: Duration = Duration::from_millis(300);
-const AFTER_FAILURE: Duration = Duration::from_secs(3);
+/// How long the cached list is used before it is requested again.
+const LIST_TTL: Duration = Duration::from_millis(250);
+/// Lookups wait this long for a leader, and then use the old list for [`LIST_RETRY_DELAY`].
+const LIST_TIMEOUT: Duration = Duration::from_millis(300);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Programs {
     control: Arc<Control>,
     tasks: Arc<TaskService>,
     node: String,
-    /// The copy, and when to ask for the next.
-    heard: Mutex<(Arc<Heard>, SteadyTime)>,
+    /// The cached list, and the time at which it must be refreshed.
+    cached: Mutex<(Arc<ProgramList>, SteadyTime)>,
 }
 
 #[derive(Default)]
-pub(super) struct Heard {
-    at: SteadyTime,
-    /// Each program with its `Life` as text, and how long it had been silent at `at`.
-    all: Vec<(String, Program, u64)>,
+pub(super) struct ProgramList {
+    requested_at: SteadyTime,
+    /// Each program with its session id, and how long it had been silent at `requested_at`.
+    programs: Vec<(String, Program, u64)>,
 }
 
-impl Heard {
-    fn find(&self, life: &str) -> Option<(&Program, u64)> {
-        let (_, program, silent_ms) = self.all.iter().find(|(text, ..)| text == life)?;
-        Some((program, silent_ms + time::millis(self.at.elapsed())))
+impl ProgramList {
+    fn find(&self, session: &str) -> Option<(&Program, u64)> {
+        let (_, program, silent_ms) = self
+            .programs
+            .iter()
+            .find(|(session_id, ..)| session_id == session)?;
+        Some((
+            program,
+            silent_ms + time::millis(self.requested_at.elapsed()),
+        ))
     }
 
-    /// None if that life is over.
-    pub(super) fn holder(&self, lives: &Lives, life: &str) -> Option<ProgramRef> {
-        let enrolment = lives.get(life)?;
-        let heard = self.find(life);
-        let url = heard
+    /// Describes the program of a session. Returns `None` if the session has ended.
+    pub(super) fn holder(&self, sessions: &Lives, session: &str) -> Option<ProgramRef> {
+        let enrolment = sessions.get(session)?;
+        let listed = self.find(session);
+        let url = listed
             .and_then(|(program, _)| program.url.clone())
             .or_else(|| enrolment.url.clone());
-        let silent_ms = heard.map(|(_, silent_ms)| silent_ms);
+        let silent_ms = listed.map(|(_, silent_ms)| silent_ms);
         Some(ProgramRef {
             name: enrolment.life.name.clone(),
-            life: Some(life.to_owned()),
+            life: Some(session.to_owned()),
             url,
             silent_ms,
         })
     }
 
-    /// The first program in the id's rendezvous order other than its holder. The order uses names,
-    /// so a restart keeps it.
+    /// Returns the first running program in the id's rendezvous order, other than its holder. The
+    /// order uses the names of programs, so a restart does not change it.
     pub(super) fn next(
         &self,
-        lives: &Lives,
+        sessions: &Lives,
         key: &IndexKey,
         holder: Option<&str>,
     ) -> Option<ProgramRef> {
-        let age_ms = time::millis(self.at.elapsed());
+        let age_ms = time::millis(self.requested_at.elapsed());
         let seed = xxh3_64_with_seed(key.user_key(), 0);
-        let up = self.all.iter().filter(|(life, program, silent_ms)| {
-            Some(life.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
-        });
-        let (_, program, silent_ms) = up.max_by_key(|(life, program, _)| {
+        let running = self
+            .programs
+            .iter()
+            .filter(|(session, program, silent_ms)| {
+                Some(session.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
+            });
+
+        let (_, program, silent_ms) = running.max_by_key(|(session, program, _)| {
             (
-                lives.is_enrolled(life, key.bucket()),
+                sessions.is_enrolled(session, key.bucket()),
                 program.url.is_some(),
                 xxh3_64_with_seed(program.life.name.as_bytes(), seed),
             )
         })?;
+
         let name = program.life.name.clone();
         let url = program.url.clone();
         Some(ProgramRef {
@@ -94,11 +105,11 @@ impl Heard {
     }
 }
 
-/// Whether this copy of the control state can tell if a row's holder is still running. It may lack
-/// the enrolment.
-pub(super) fn is_known(lives: &Lives, life: &str) -> bool {
-    lives.get(life).is_some()
-        || Life::parse("holder", life).is_ok_and(|life| lives.is_retired(&life))
+/// Returns whether this copy of the control state knows the session as enrolled or retired. A copy
+/// that lags may lack the enrolment.
+pub(super) fn is_known(sessions: &Lives, session: &str) -> bool {
+    sessions.get(session).is_some()
+        || Life::parse("holder", session).is_ok_and(|session| sessions.is_retired(&session))
 }
 
 impl Programs {
@@ -107,110 +118,134 @@ impl Programs {
             control,
             tasks,
             node,
-            heard: Mutex::default(),
+            cached: Mutex::default(),
         }
     }
 
-    pub(super) async fn heard(&self) -> Arc<Heard> {
-        let mut heard = self.heard.lock().await;
-        let at = SteadyTime::now();
-        if at >= heard.1 && self.control.state().tasks.is_used() {
-            let asked = timeout(
-                ASK_WITHIN,
-                Box::pin(self.tasks.ask_about_lives(TaskRequest::Programs)),
+    /// Returns the cached list, after an attempt to refresh it if it is stale.
+    pub(super) async fn list_programs(&self) -> Arc<ProgramList> {
+        let mut cached = self.cached.lock().await;
+        let requested_at = SteadyTime::now();
+        if requested_at >= cached.1 && self.control.state().tasks.is_used() {
+            let response = timeout(
+                LIST_TIMEOUT,
+                Box::pin(self.tasks.request_shared_scheduler(TaskRequest::Programs)),
             )
             .await;
-            if let Ok(Ok(TaskResponse::Programs(programs))) = asked {
-                let all = programs
+
+            if let Ok(Ok(TaskResponse::Programs(programs))) = response {
+                let programs = programs
                     .into_iter()
-                    .map(|(it, silent_ms)| (it.life.to_string(), it, silent_ms))
+                    .map(|(program, silent_ms)| (program.life.to_string(), program, silent_ms))
                     .collect();
-                *heard = (Arc::new(Heard { at, all }), at + FRESH_FOR);
+                *cached = (
+                    Arc::new(ProgramList {
+                        requested_at,
+                        programs,
+                    }),
+                    requested_at + LIST_TTL,
+                );
             } else {
-                heard.1 = SteadyTime::now() + AFTER_FAILURE;
+                cached.1 = SteadyTime::now() + LIST_RETRY_DELAY;
             }
         }
-        Arc::clone(&heard.0)
+
+        Arc::clone(&cached.0)
     }
 
-    /// Refuses a `Life` that no heartbeat has issued. An enrolment counts as a heartbeat, so a
-    /// caller that may send none could otherwise fill the list of programs.
-    pub(super) async fn check_is_known(&self, life: &Life, text: &str) -> Result<(), NodeError> {
-        if is_known(&self.control.state().tasks.lives, text) {
+    /// Refuses a session that no heartbeat has issued. An enrolment counts as a heartbeat, so a
+    /// caller that may not send heartbeats could otherwise fill the list of programs.
+    pub(super) async fn check_is_known(
+        &self,
+        session: &Life,
+        session_id: &str,
+    ) -> Result<(), NodeError> {
+        if is_known(&self.control.state().tasks.lives, session_id) {
             return Ok(());
         }
-        if let TaskResponse::Programs(all) =
-            self.tasks.ask_about_lives(TaskRequest::Programs).await?
-            && all.iter().any(|(program, _)| program.life == *life)
+
+        if let TaskResponse::Programs(programs) = self
+            .tasks
+            .request_shared_scheduler(TaskRequest::Programs)
+            .await?
+            && programs.iter().any(|(program, _)| program.life == *session)
         {
             return Ok(());
         }
+
         let why = "no heartbeat has given this life, and a heartbeat needs the scope data; nothing was changed";
         Err(NodeError::Forbidden(why.to_owned()))
     }
 
-    /// Waits until the control state has this `Life`, which must happen before any row names it.
+    /// Enrols the session in the control state, which must happen before any row names it.
     pub(super) async fn enrol(
         &self,
-        life: &Life,
-        text: &str,
+        session: &Life,
+        session_id: &str,
         register: BucketId,
     ) -> Result<(), NodeError> {
-        let lives = self.control.state().tasks.lives.clone();
-        if lives.is_enrolled(text, register) {
+        let sessions = self.control.state().tasks.lives.clone();
+        if sessions.is_enrolled(session_id, register) {
             return Ok(());
         }
-        if lives.is_retired(life) {
-            return Err(TaskError::LifeOver(life.name.clone()).into());
+
+        if sessions.is_retired(session) {
+            return Err(TaskError::LifeOver(session.name.clone()).into());
         }
+
         let program = Program {
-            life: life.clone(),
+            life: session.clone(),
             node: self.node.clone(),
             url: None,
         };
         Box::pin(
             self.tasks
-                .ask_about_lives(TaskRequest::Enrol { program, register }),
+                .request_shared_scheduler(TaskRequest::Enrol { program, register }),
         )
         .await?;
+
         self.control.catch_up_if_possible().await;
-        self.heard.lock().await.1 = SteadyTime::ZERO;
+        self.cached.lock().await.1 = SteadyTime::ZERO;
         Ok(())
     }
 
-    /// How long the holder of a row has been silent. `None` if its `Life` is over, or this
-    /// challenge ends it.
+    /// Returns how long the holder of a row has been silent, or `None` if its session has ended or
+    /// this challenge ends it.
     pub(super) async fn challenge(&self, holder: &str) -> Result<Option<u64>, NodeError> {
         if !is_known(&self.control.state().tasks.lives, holder) {
             self.control.group.catch_up().await?;
         }
-        let Some(life) = self
+
+        let Some(session) = self
             .control
             .state()
             .tasks
             .lives
             .get(holder)
-            .map(|it| it.life.clone())
+            .map(|enrolment| enrolment.life.clone())
         else {
             return Ok(None);
         };
+
         let silent_ms = self
-            .heard()
+            .list_programs()
             .await
             .find(holder)
             .map(|(_, silent_ms)| silent_ms);
-        if silent_ms.is_some_and(|silent_ms| silent_ms < life.patience_ms) {
+        if silent_ms.is_some_and(|silent_ms| silent_ms < session.patience_ms) {
             return Ok(silent_ms);
         }
-        let patience_ms = life.patience_ms;
+
+        let heartbeat_timeout_ms = session.patience_ms;
         if let TaskResponse::Heard { silent_ms } = self
             .tasks
-            .ask_about_lives(TaskRequest::Challenge(life))
+            .request_shared_scheduler(TaskRequest::Challenge(session))
             .await?
         {
             return Ok(Some(silent_ms));
         }
-        // The answer may come from a leader that is deposed and behind. Only the state counts.
+
+        // The response may come from a deposed leader that lags, so only the control state decides.
         self.control.group.catch_up().await?;
         Ok(self
             .control
@@ -218,6 +253,6 @@ impl Programs {
             .tasks
             .lives
             .get(holder)
-            .map(|_| patience_ms))
+            .map(|_| heartbeat_timeout_ms))
     }
 }

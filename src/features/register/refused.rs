@@ -1,13 +1,13 @@
 //! Keeps the states that a register has refused, and lets a person restore or discard them.
 //!
-//! Their key is `HASH/FENCE-DIGEST`: the id may be as long as a key, and a repeated save adds no
-//! second copy.
+//! Their key is `HASH/FENCE-DIGEST`. It holds a hash because the id may be as long as a key, and a
+//! digest so that a repeated save adds no second copy.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::view::id_texts;
-use super::{Registers, Stored, check_time, from_json, put_json, register};
+use super::{Registers, Stored, check_retry_budget, from_json, json_put_action, register_bucket};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, schema};
 use ringfort_kv::list::{Listed, Range};
@@ -24,14 +24,14 @@ const PAGE_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RefusedView {
-    /// Unique among the refused states of its id.
+    /// The name of this state, which is unique among the refused states of its id.
     pub name: String,
     pub id: Option<String>,
     #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
     /// The fence that the save used.
     pub fence: u64,
-    /// The token or user.
+    /// The token or user that sent the save.
     pub by: String,
     #[schemars(transform = schema::time)]
     pub at: String,
@@ -75,7 +75,7 @@ fn name_of(fence: u64, state: &Stored) -> String {
 }
 
 impl Registers {
-    /// Makes room for this state among those of its id.
+    /// Deletes the oldest refused states of an id, so that `state` fits within [`REFUSED_MAX`].
     pub(super) async fn drop_oldest_refused(
         &self,
         key: &IndexKey,
@@ -89,6 +89,7 @@ impl Registers {
             .get(&refused_bucket(key.bucket()))
             .map(|bucket| bucket.id);
         let bucket = bucket.ok_or(NodeError::BucketGone)?;
+
         let prefix = key_of(key.user_key(), "");
         let range = Range {
             prefix: prefix.clone().into(),
@@ -99,8 +100,9 @@ impl Registers {
             .keys
             .list_bucket(bucket, range, PAGE_MAX, Depth::Brief)
             .await?;
-        let own = name_of(fence, state);
-        let named = |kept: Listed| {
+
+        let own_name = name_of(fence, state);
+        let time_and_name = |kept: Listed| {
             Some((
                 kept.at_ms,
                 String::from_utf8(kept.key)
@@ -109,13 +111,15 @@ impl Registers {
                     .to_owned(),
             ))
         };
+
         let mut others: Vec<_> = page
             .keys
             .into_iter()
-            .filter_map(named)
-            .filter(|(_, name)| *name != own)
+            .filter_map(time_and_name)
+            .filter(|(_, name)| *name != own_name)
             .collect();
         others.sort_unstable();
+
         for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
             self.write_refused(key, name, Action::Delete).await?;
             self.counts.lock().dropped += 1;
@@ -145,7 +149,7 @@ impl Registers {
     }
 
     /// Stores a refused state durably and returns its name.
-    pub(super) async fn keep(
+    pub(super) async fn store_refused(
         &self,
         key: &IndexKey,
         by: String,
@@ -156,19 +160,21 @@ impl Registers {
         let mut row = Row::default();
         row.fence = fence;
         row.set_state(Some(state));
+
         let kept = RefusedState {
             id_b64: codec::base64(key.user_key()),
             by,
             at: time::rfc3339(self.cluster.time_ms()),
             row,
         };
-        self.write_refused(key, &name, put_json(&kept))
-            .await
-            .map(|()| name)
+        self.write_refused(key, &name, json_put_action(&kept))
+            .await?;
+
+        Ok(name)
     }
 
-    /// A page of the refused states of one id by rising fence, or of all ids; and where the next
-    /// page begins.
+    /// Returns a page of the refused states of one id by rising fence, or of all ids, and the
+    /// `after` of the next page.
     pub async fn refused(
         &self,
         name: &str,
@@ -181,7 +187,7 @@ impl Registers {
         let bucket = view
             .state
             .buckets
-            .get(&refused_bucket(register(&view, name)?.id));
+            .get(&refused_bucket(register_bucket(&view, name)?.id));
         let bucket = bucket
             .ok_or_else(|| NodeError::NoSuchBucket {
                 name: name.to_owned(),
@@ -191,6 +197,7 @@ impl Registers {
             .map(|id| key_of(id.as_bytes(), ""))
             .unwrap_or_default()
             .into();
+
         let mut found = Vec::new();
         let wall_ms = WallTime::now().as_millis();
         let visit = |key: &[u8], object: &Object| {
@@ -216,12 +223,13 @@ impl Registers {
                 visit,
             )
             .await?;
+
         let has_more = found.len() > limit;
         found.truncate(limit);
-        let next = found
-            .last()
-            .filter(|_| has_more)
-            .map(|(key, _)| key.clone());
+        let next = match found.last() {
+            Some((key, _)) if has_more => Some(key.clone()),
+            _ => None,
+        };
         Ok((
             found
                 .into_iter()
@@ -246,6 +254,7 @@ impl Registers {
         let body = Box::pin(self.keys.get_internal(&bucket, &key))
             .await?
             .ok_or_else(missing)?;
+
         let refused: RefusedState =
             serde_json::from_slice(&body.0).map_err(|error| NodeError::Corrupt {
                 detail: error.to_string(),
@@ -266,18 +275,20 @@ impl Registers {
         if_match: Option<&str>,
     ) -> Result<(), NodeError> {
         let (_, state) = self.refused_state(name, id, kept).await?;
-        let began = SteadyTime::now();
+        let started_at = SteadyTime::now();
         self.audit(caller, "restores a refused state", name, id)
             .await?;
+
         loop {
             let mut found = self.find(name, id).await?;
-            if if_match.is_some_and(|named| {
-                named != "*" && named != found.etag.as_deref().unwrap_or_default()
+            if if_match.is_some_and(|expected| {
+                expected != "*" && expected != found.etag.as_deref().unwrap_or_default()
             }) {
                 return Err(Refusal::ConditionFailed.into());
             }
-            if let Some(replaced) = found.row.state().filter(|present| *present != state) {
-                self.keep(
+
+            if let Some(replaced) = found.row.state().filter(|current| *current != state) {
+                self.store_refused(
                     &found.key,
                     format!("restore by {}", caller.name),
                     found.row.fence,
@@ -285,12 +296,14 @@ impl Registers {
                 )
                 .await?;
             }
+
             found.row.free();
             found.row.set_state(Some(&state));
             if self.replace(name, &found).await?.is_some() {
                 return self.write_refused(&found.key, kept, Action::Delete).await;
             }
-            check_time(began)?;
+
+            check_retry_budget(started_at)?;
         }
     }
 
@@ -304,6 +317,7 @@ impl Registers {
         self.refused_state(name, id, kept).await?;
         self.audit(caller, "discards a refused state", name, id)
             .await?;
+
         self.write_refused(&self.index_key(name, id).await?, kept, Action::Delete)
             .await
     }

@@ -1,10 +1,10 @@
-//! Looks ids up and lists them, as the API, the console and the commands show them.
+//! Lookups and lists of ids, in the form that the API, the console and the CLI show.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::programs::{Heard, is_known};
-use super::{Found, Registers, Stored, floor_of, from_json, register};
+use super::programs::{ProgramList, is_known};
+use super::{FoundRow, Registers, Stored, floor_of, from_json, register_bucket};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, schema};
 use ringfort_kv::list::Range;
@@ -17,16 +17,16 @@ use ringfort_proto::register::Row;
 use ringfort_proto::tasks::lives::Lives;
 
 /// The most rows that one page of a filtered list scans.
-const LOOK_AT_MAX: usize = 20_000;
+const SCANNED_ROWS_MAX: usize = 20_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RegisterId")]
 pub struct IdView {
     pub id: Option<String>,
-    /// Set for an id that is not UTF-8.
+    /// The id in base64, if it is not UTF-8.
     #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
-    /// The latest one; 0 if the id was never taken.
+    /// The latest fence, or 0 if the id was never taken.
     pub fence: u64,
     pub etag: Option<String>,
     pub holder: Option<ProgramRef>,
@@ -42,29 +42,29 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// Set only for a holder. Anyone who knows a life can send its heartbeats, and the next in line
-    /// may be any program.
+    /// The id of the program's session. It is set only for a holder, because anyone who knows it
+    /// can send that session's heartbeats, and the next in line may be any program.
     pub life: Option<String>,
     pub url: Option<String>,
-    /// Null if the leader has had no recent heartbeat from it.
+    /// Milliseconds since the program's last heartbeat. Null if the leader has had no recent one.
     pub silent_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Filter {
+pub struct IdFilter {
     pub prefix: Vec<u8>,
     pub after: Vec<u8>,
-    /// The name of the holder.
+    /// If set, only the ids that the program of this name holds are listed.
     pub by: Option<String>,
     pub limit: usize,
 }
 
-/// An id as text, or else as base64.
+/// Returns an id as the pair `(id, id_b64)`: as text if it is UTF-8, and otherwise as base64.
 pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
-    std::str::from_utf8(id).map_or_else(
-        |_| (None, Some(codec::base64(id))),
-        |text| (Some(text.to_owned()), None),
-    )
+    match std::str::from_utf8(id) {
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(_) => (None, Some(codec::base64(id))),
+    }
 }
 
 impl IdView {
@@ -87,15 +87,15 @@ impl IdView {
 
     fn with_programs(
         self,
-        heard: &Heard,
-        lives: &Lives,
+        programs: &ProgramList,
+        sessions: &Lives,
         key: &IndexKey,
         holder: Option<&str>,
     ) -> Self {
-        let next = heard.next(lives, key, holder);
-        let holder = holder.and_then(|life| heard.holder(lives, life));
+        let next = programs.next(sessions, key, holder);
+        let holder = holder.and_then(|session| programs.holder(sessions, session));
         Self {
-            since: self.since.filter(|_| holder.is_some()),
+            since: if holder.is_some() { self.since } else { None },
             holder,
             next,
             ..self
@@ -104,22 +104,23 @@ impl IdView {
 }
 
 impl Registers {
-    pub(super) async fn view_of(&self, id: &Key, found: &Found) -> IdView {
+    pub(super) async fn view_of(&self, id: &Key, found: &FoundRow) -> IdView {
         let holder = found.row.holder(found.floor);
-        if holder.is_some_and(|life| !is_known(&found.view.state.tasks.lives, life)) {
+        if holder.is_some_and(|session| !is_known(&found.view.state.tasks.lives, session)) {
             self.control.catch_up_if_possible().await;
         }
-        let heard = self.programs.heard().await;
+
+        let programs = self.programs.list_programs().await;
         let state = self.control.state();
         IdView::of(id.as_bytes(), &found.row, found.etag.clone()).with_programs(
-            &heard,
+            &programs,
             &state.tasks.lives,
             &found.key,
             holder,
         )
     }
 
-    pub async fn look_up(
+    pub async fn lookup(
         &self,
         name: &str,
         id: &Key,
@@ -128,13 +129,14 @@ impl Registers {
         Ok((self.view_of(id, &found).await, found.row.state()))
     }
 
-    /// A page of ids, and where the next one begins. It may be short or empty.
+    /// Returns a page of ids, and the `after` of the next page. A filtered page may be short or
+    /// empty although more pages follow.
     pub async fn list(
         &self,
         name: &str,
-        filter: Filter,
+        filter: IdFilter,
     ) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
-        let Filter {
+        let IdFilter {
             prefix,
             after,
             by,
@@ -142,25 +144,29 @@ impl Registers {
         } = filter;
         let view = self.control.view_with_bucket(name).await?;
         let limit = limit.clamp(1, LIST_PAGE_MAX);
-        let bucket = register(&view, name)?.id;
+        let bucket = register_bucket(&view, name)?.id;
+
         let mut rows = Vec::new();
-        let mut looked_at = 0;
+        let mut scanned = 0;
         let mut last = Vec::new();
         let mut next = None;
         let mut failure = None;
-        let mut take = |id: &[u8], value| -> Result<bool, NodeError> {
-            if rows.len() == limit || looked_at == LOOK_AT_MAX {
+        let mut add_row = |id: &[u8], value| -> Result<bool, NodeError> {
+            if rows.len() == limit || scanned == SCANNED_ROWS_MAX {
                 next = Some(std::mem::take(&mut last));
                 return Ok(false);
             }
-            (looked_at, last) = (looked_at + 1, id.to_vec());
+
+            scanned += 1;
+            last = id.to_vec();
+
             let row: Row = from_json(&value)?;
             let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
             let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
             if by.is_none()
                 || holder
                     .as_deref()
-                    .and_then(|life| life.splitn(3, '.').nth(2))
+                    .and_then(|session| session.splitn(3, '.').nth(2))
                     == by.as_deref()
             {
                 rows.push((
@@ -169,16 +175,22 @@ impl Registers {
                     holder,
                 ));
             }
+
             Ok(true)
         };
+
         let visit = |id: &[u8], object: &ringfort_proto::kv::object::Object| {
-            let taken = object
-                .live(0)
-                .next()
-                .map_or(Ok(true), |value| take(id, value.clone()));
-            taken
-                .map_err(|error| failure = Some(error))
-                .unwrap_or(false)
+            let Some(value) = object.live(0).next() else {
+                return true;
+            };
+
+            match add_row(id, value.clone()) {
+                Ok(has_room) => has_room,
+                Err(error) => {
+                    failure = Some(error);
+                    false
+                }
+            }
         };
         self.keys
             .visit_objects(
@@ -192,18 +204,23 @@ impl Registers {
                 visit,
             )
             .await?;
-        failure.map_or(Ok(()), Err)?;
+
+        if let Some(error) = failure {
+            return Err(error);
+        }
+
         if rows
             .iter()
             .filter_map(|(.., holder)| holder.as_ref())
-            .any(|life| !is_known(&view.state.tasks.lives, life))
+            .any(|session| !is_known(&view.state.tasks.lives, session))
         {
             self.control.catch_up_if_possible().await;
         }
-        let heard = self.programs.heard().await;
+
+        let programs = self.programs.list_programs().await;
         let state = self.control.state();
         let views = rows.into_iter().map(|(id, key, holder)| {
-            id.with_programs(&heard, &state.tasks.lives, &key, holder.as_deref())
+            id.with_programs(&programs, &state.tasks.lives, &key, holder.as_deref())
         });
         Ok((
             views

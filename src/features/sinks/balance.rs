@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::view::{HourView, IdsView};
-use super::{Fed, SinkService, invalid};
+use super::{BucketFeed, SinkService, invalid};
 use ringfort_base::id::BucketId;
 use ringfort_base::sort;
 use ringfort_kv::list::Range;
@@ -20,15 +20,15 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Hours that are read at a time.
+/// The number of hours that are read at a time.
 const STEP_HOURS: usize = 24;
 const HOURS_MAX: u64 = 92 * 24;
 const IDS_MAX: usize = 100_000;
 
 impl SinkService {
-    /// The hours between two times, in steps. A range that is too long is first cut to the
-    /// cluster's lifetime.
-    pub(super) fn days(
+    /// Splits the hours between two times into ranges of one day. A span that is too long is first
+    /// cut to the cluster's lifetime.
+    pub(super) fn split_into_days(
         &self,
         from_ms: u64,
         to_ms: u64,
@@ -36,29 +36,33 @@ impl SinkService {
         if from_ms > to_ms {
             return Err(invalid("from", "it is after `to`"));
         }
+
         let mut first = from_ms / HOUR_MS;
         let mut last = to_ms / HOUR_MS;
         if last - first > HOURS_MAX {
-            let born_ms = self
+            let created_ms = self
                 .control
                 .state()
                 .birth
                 .as_ref()
-                .map_or(0, |birth| birth.at_ms);
+                .map_or(0, |creation| creation.at_ms);
             (first, last) = (
-                first.max(born_ms / HOUR_MS),
+                first.max(created_ms / HOUR_MS),
                 last.min(self.cluster.time_ms() / HOUR_MS + 1),
             );
         }
+
         if last.saturating_sub(first) > HOURS_MAX {
             return Err(invalid("from", "ask for at most 92 days at a time"));
         }
+
         Ok((first..=last)
             .step_by(STEP_HOURS)
             .map(|hour| hour..=last.min(hour + STEP_HOURS as u64 - 1))
             .collect())
     }
 
+    /// Reads the saved progress of a log's segments in these hours.
     pub(super) async fn progress_of(
         &self,
         snapshot: Option<&Arc<Snapshot>>,
@@ -87,38 +91,45 @@ impl SinkService {
                 collect,
             )
             .await?;
+
         Ok(all)
     }
 
+    /// Merges the entries that the nodes hold for these hours. Fails unless a read quorum of every
+    /// partition responds.
     async fn held_by_quorum(
         &self,
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
         let mut all = BTreeMap::<Segment, Tally>::new();
-        let mut told = BTreeSet::new();
-        for (node, answer) in self
-            .ask_all(SinkRequest::Held {
+        let mut responders = BTreeSet::new();
+        for (node, response) in self
+            .request_all(SinkRequest::Held {
                 log,
                 first_hour: *hours.start(),
                 last_hour: *hours.end(),
             })
             .await
         {
-            if let SinkResponse::Held(held) = answer {
-                told.insert(node);
-                held.iter()
-                    .for_each(|(segment, tally)| all.entry(*segment).or_default().merge(tally));
+            if let SinkResponse::Held(held) = response {
+                responders.insert(node);
+
+                for (segment, tally) in &held {
+                    all.entry(*segment).or_default().merge(tally);
+                }
             }
         }
+
         let view = self.control.view();
         let numbers = view.bucket(log).ok_or(NodeError::Busy)?.numbers;
+
         for (_, assignment) in view.state.layout.assignments() {
             let rule = assignment.reads(numbers);
             let answered = rule
                 .owners
                 .iter()
-                .filter(|owner| told.contains(owner))
+                .filter(|owner| responders.contains(owner))
                 .count();
             if answered < rule.need {
                 return Err(NodeError::TooFewOwners {
@@ -130,7 +141,8 @@ impl SinkService {
         Ok(all)
     }
 
-    /// The hours in which the sink had changes. It fails instead of returning a partial balance.
+    /// Returns the balance of each hour in which the sink had changes. It fails instead of
+    /// returning a partial balance.
     pub async fn balance(
         &self,
         name: &str,
@@ -138,11 +150,13 @@ impl SinkService {
         to_ms: u64,
     ) -> Result<Vec<HourView>, NodeError> {
         let (_, feeds) = self.find(name).await?;
+
         // Save first, so that everything a receiver has accepted counts as delivered.
-        self.ask_all(SinkRequest::Save).await;
+        self.request_all(SinkRequest::Save).await;
+
         let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
-        for day in self.days(from_ms, to_ms)? {
-            for Fed { id: feed, log, .. } in feeds.iter().cloned() {
+        for day in self.split_into_days(from_ms, to_ms)? {
+            for BucketFeed { id: feed, log, .. } in feeds.iter().cloned() {
                 // Read the entries first, because an entry is removed only after its progress is
                 // saved.
                 let held = self.held_by_quorum(log, &day).await?;
@@ -150,6 +164,7 @@ impl SinkService {
                 for segment in held.keys() {
                     progress.entry(*segment).or_default();
                 }
+
                 let add = move || {
                     for (segment, progress) in progress {
                         let (hour, sum) = hours.entry(segment.hour).or_default();
@@ -159,6 +174,7 @@ impl SinkService {
                             .map(|number| entry::weight(&EntryId { segment, number }.to_string()))
                             .sum::<u64>();
                         hour.delivered += delivered.count();
+
                         let parked = progress.with(feed, Outcome::Parked);
                         let retried = progress.waiting(feed, &parked).count();
                         hour.parked += parked.count() - retried;
@@ -168,16 +184,18 @@ impl SinkService {
                             progress.lacking(feed, Outcome::Parked, held).count()
                         });
                     }
+
                     Ok(hours)
                 };
                 hours = worker::block("adding up a balance", add).await?;
             }
         }
-        let finish = |(hour, (it, sum)): (u64, (HourView, u64))| HourView {
+
+        let finish = |(hour, (view, sum)): (u64, (HourView, u64))| HourView {
             hour: entry::hour_text(hour),
-            changes: it.delivered + it.parked + it.dropped + it.waiting,
+            changes: view.delivered + view.parked + view.dropped + view.waiting,
             sum: sum.to_string(),
-            ..it
+            ..view
         };
         Ok(hours
             .into_iter()
@@ -186,7 +204,7 @@ impl SinkService {
             .collect())
     }
 
-    /// A page of the ids that were delivered in one hour.
+    /// Returns a page of the ids that were delivered in one hour.
     pub async fn ids(
         &self,
         name: &str,
@@ -195,22 +213,29 @@ impl SinkService {
         limit: usize,
     ) -> Result<IdsView, NodeError> {
         let (_, mut feeds) = self.find(name).await?;
+
         let hour =
             entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
         let after = after.map(|id| parse_id("after", id)).transpose()?;
         if !(1..=IDS_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {IDS_MAX}")));
         }
+
         if after.is_none() {
-            // Save first, as in the balance.
-            self.ask_all(SinkRequest::Save).await;
+            // Save first, so that everything a receiver has accepted counts as delivered.
+            self.request_all(SinkRequest::Save).await;
         }
-        sort::by_key(&mut feeds, |fed| fed.log);
+
+        sort::by_key(&mut feeds, |bucket_feed| bucket_feed.log);
+
         let mut ids = Vec::new();
-        for fed in feeds {
-            for (segment, progress) in self.progress_of(None, fed.log, &(hour..=hour)).await? {
+        for bucket_feed in feeds {
+            for (segment, progress) in self
+                .progress_of(None, bucket_feed.log, &(hour..=hour))
+                .await?
+            {
                 if after.is_none_or(|after| segment >= after.segment) {
-                    let delivered = progress.with(fed.id, Outcome::Delivered);
+                    let delivered = progress.with(bucket_feed.id, Outcome::Delivered);
                     let later = delivered
                         .iter()
                         .map(|number| EntryId { segment, number })
@@ -219,10 +244,11 @@ impl SinkService {
                 }
             }
         }
+
         let has_more = ids.len() > limit;
         ids.truncate(limit);
         Ok(IdsView {
-            next: ids.last().filter(|_| has_more).cloned(),
+            next: if has_more { ids.last().cloned() } else { None },
             ids,
         })
     }

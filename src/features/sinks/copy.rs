@@ -10,7 +10,7 @@ use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::Sibling;
 use tokio::time::sleep;
 
-use super::{AT_ONCE, SinkService};
+use super::{CONCURRENCY_MAX, SinkService};
 use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
@@ -28,14 +28,14 @@ use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl SinkService {
     pub(super) async fn keep_copying(&self) {
-        let mut moved = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         let mut stalled = BTreeSet::new();
         loop {
-            moved.mark_unchanged();
+            control_changes.mark_unchanged();
             let view = self.control.view();
             let feeds = view
                 .state
@@ -48,15 +48,22 @@ impl SinkService {
                 .filter(|(_, (_, feed))| feed.copied_to.is_some())
                 .collect();
             if copying.is_empty() {
-                let _sender_lives = moved.changed().await;
+                let _never_closed = control_changes.changed().await;
                 continue;
             }
-            // One page of each in turn: a full log must not hold up the others.
-            let mut has_moved = false;
-            for (name, (bucket, feed)) in if self.copies() { copying } else { Vec::new() } {
+
+            // Copy one page of each feed per round, so that a full log does not hold up the others.
+            let assigned = if self.is_copy_leader() {
+                copying
+            } else {
+                Vec::new()
+            };
+
+            let mut has_progressed = false;
+            for (name, (bucket, feed)) in assigned {
                 match self.copy_page(&view, bucket, feed, name == SITE).await {
                     Ok(()) => {
-                        has_moved = true;
+                        has_progressed = true;
                         if stalled.remove(&feed.id) {
                             self.errors.lock().remove(name);
                         }
@@ -71,25 +78,29 @@ impl SinkService {
                     Err(error) => tracing::debug!(sink = name, %error, "the copy of a sink waits"),
                 }
             }
-            if !has_moved {
-                sleep(PAUSE).await;
+
+            if !has_progressed {
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    fn copies(&self) -> bool {
+    /// Returns whether this node runs the copies, which the first live member does. A node that has
+    /// just started waits until it has seen all members or the takeover time has passed.
+    fn is_copy_leader(&self) -> bool {
         let up = self.cluster.live_members();
         let state = self.control.state();
-        let knows_who_is_up = up.len()
+        let knows_live_members = up.len()
             == state
                 .members
                 .keys()
                 .filter(|node| state.member(**node).is_some())
                 .count()
             || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;
-        knows_who_is_up && up.first() == Some(&self.cluster.who.node)
+        knows_live_members && up.first() == Some(&self.cluster.who.node)
     }
 
+    /// Logs the next page of a bucket for one feed, and records the position in the control state.
     async fn copy_page(
         &self,
         view: &View,
@@ -102,6 +113,7 @@ impl SinkService {
             .map(|known| (known.id, known.definition.kind))?;
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
         self.keys.check_log_room(log)?;
+
         // Settling a strong key stores it again on every owner, and votes may use the disk's
         // reserve.
         if kind.is_strong()
@@ -118,10 +130,11 @@ impl SinkService {
             .as_ref()
             .map(|key| key.0.to_vec())
             .unwrap_or_default();
+
         let mut changes = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
-        let mut to = None;
+        let mut last_key = None;
         let logged_ms = WallTime::now().as_millis();
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
@@ -129,9 +142,10 @@ impl SinkService {
             bytes += new.iter().map(Change::bytes).sum::<usize>();
             changes.extend(new);
             keys += 1;
-            to = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
-            to.is_none()
+            last_key = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
+            last_key.is_none()
         };
+
         // A strong write from before the sink has no outbox entry, so it must not take effect after
         // the copy.
         self.keys
@@ -146,27 +160,31 @@ impl SinkService {
                 collect,
             )
             .await?;
+
         let write = |change| {
             self.keys
                 .log_for((log, Addressees::Only(feed.id)), id, change)
         };
         let written = stream::iter(changes)
             .map(write)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY_MAX)
             .try_collect::<()>()
             .await;
+
         // Pause longer, because each retry of this page logs its values again.
         if written.is_err() {
-            sleep(PAUSE * 10).await;
+            sleep(RETRY_DELAY * 10).await;
             return written;
         }
+
         let command = Command::Sink(SinkCommand::Copied {
             feed: feed.id,
             copies: feed.copies,
-            to,
+            to: last_key,
         });
+
         while self.control.group.propose(command.clone()).await.is_err() {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Ok(())
     }
@@ -176,14 +194,15 @@ fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -
     let mut versions = object
         .siblings
         .iter()
-        .filter(|it| with_deleted || it.live(logged_ms).is_some());
+        .filter(|sibling| with_deleted || sibling.live(logged_ms).is_some());
     if let Some(top) = map::top(object) {
-        return versions
-            .next()
-            .map(|_| Change::of_record(key.clone(), top, Cause::Copy, logged_ms))
-            .into_iter()
-            .collect();
+        if versions.next().is_none() {
+            return Vec::new();
+        }
+
+        return vec![Change::of_record(key.clone(), top, Cause::Copy, logged_ms)];
     }
+
     let change = |version: &Sibling| Change {
         key: key.clone(),
         version: version.clone(),

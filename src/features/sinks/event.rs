@@ -50,8 +50,8 @@ pub(super) struct Event<'e> {
     data_base64: Option<String>,
 }
 
-/// Sorts as an `lww` bucket does, in any collation: all parts have a fixed width and there is no
-/// punctuation.
+/// Formats a version so that it sorts as in an `lww` bucket under any collation: all parts have a
+/// fixed width, and there is no punctuation.
 fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     format!(
         "{:016x}{:016x}{:016x}{counter:016x}",
@@ -59,7 +59,8 @@ fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     )
 }
 
-/// CloudEvents allows no control characters in an attribute.
+/// Returns the key as text, unless it is not UTF-8 or has a control character, which CloudEvents
+/// forbids in an attribute.
 fn as_text(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key)
         .ok()
@@ -86,25 +87,37 @@ fn is_json_type(content_type: &str) -> bool {
 
 impl<'e> Event<'e> {
     fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
-        let text = std::str::from_utf8(body).ok().filter(|_| coding.is_empty());
-        let says_json = is_json_type(content_type);
-        // Such as `application/x-ndjson`. The event keeps that type, and has the value as a string.
-        let is_akin = !says_json && content_type.to_ascii_lowercase().contains("json");
-        let json = text
-            .filter(|_| coding::may_be_json(content_type) && !is_akin)
-            .map_or(Json::Invalid, |_| Json::of(body));
+        let text = if coding.is_empty() {
+            std::str::from_utf8(body).ok()
+        } else {
+            None
+        };
+        let declares_json = is_json_type(content_type);
+
+        // A type such as `application/x-ndjson` only resembles JSON. The event keeps that type, and
+        // carries the value as a string.
+        let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
+        let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
+            Json::of(body)
+        } else {
+            Json::Invalid
+        };
+
         (self.datacontenttype, self.contentencoding) = (content_type, coding);
         if let Json::Portable(json) = json {
             self.data = embed::on_one_line(json);
-            self.datacontenttype = if says_json {
+            self.datacontenttype = if declares_json {
                 content_type
             } else {
                 "application/json"
             };
-        } else if let Some(text) =
-            text.filter(|text| matches!(json, Json::Invalid) && !says_json && !text.contains('\0'))
+        } else if let Some(text) = text
+            && matches!(json, Json::Invalid)
+            && !declares_json
+            && !text.contains('\0')
         {
             self.data = serde_json::value::to_raw_value(text).ok();
+
             // Without a type a reader takes `data` for JSON.
             self.datacontenttype = if content_type.is_empty() {
                 "text/plain"
@@ -117,8 +130,8 @@ impl<'e> Event<'e> {
     }
 }
 
-/// The versions of a key stay ahead after one write under a clock that was ahead. Its events must
-/// not be dated by them.
+/// Returns the time of an event. After one write under a clock that was ahead, the key's later
+/// versions stay ahead too, so those events use the time of logging.
 fn written_ms(change: &Change) -> u64 {
     let stamp_ms = change.version.at_ms();
     let is_ahead =
@@ -163,6 +176,7 @@ pub(super) fn render(
         event.r#type = "ringfort.put";
         event.set_value(content_type, sibling.coding(), &body.0);
     }
+
     serde_json::value::to_raw_value(&event).unwrap_or_default()
 }
 
@@ -175,7 +189,7 @@ mod tests {
     #[test]
     fn a_value_is_json_text_or_bytes_and_stays_on_one_line() {
         let form = "application/x-www-form-urlencoded";
-        for (content_type, coding, body, field, expected, said) in [
+        for (content_type, coding, body, field, expected, expected_type) in [
             (
                 form,
                 "",
@@ -241,7 +255,7 @@ mod tests {
             let read: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(
                 (&read[field], &read["datacontenttype"], line.lines().count()),
-                (&expected, &json!(said), 1)
+                (&expected, &json!(expected_type), 1)
             );
         }
     }

@@ -20,11 +20,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// A younger backlog says little about how fast the log grows.
+/// The age from which a backlog gets a forecast. A younger one shows too little of the log's
+/// growth.
 const FORECAST_AFTER_MS: u64 = 10_000;
 const OUTBOX_STUCK_MS: u64 = 60_000;
 
-fn called(sink: &str) -> String {
+fn describe_sink(sink: &str) -> String {
     if sink == SITE {
         "the second site".to_owned()
     } else {
@@ -40,13 +41,30 @@ fn show_command(sink: &str) -> String {
     }
 }
 
-fn time_left(hours: u64) -> String {
+fn describe_time_left(hours: u64) -> String {
     match hours / 24 {
         0 => format!("0 days ({hours} h)"),
         1 => "1 day".to_owned(),
         days @ ..1000 => format!("{days} days"),
         _ => "more than 1000 days".to_owned(),
     }
+}
+
+fn parked_finding(backlog: &Backlog, subject: Subject) -> Finding {
+    let command = if backlog.sink == SITE {
+        show_command(SITE)
+    } else {
+        format!("ringfort sink parked {}", backlog.sink)
+    };
+    let to_do =
+        format!("See them with `{command}`. Correct the receiver and retry them, or drop them.");
+    let cause = format!(
+        "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
+        describe_sink(&backlog.sink)
+    );
+
+    Finding::new(Code::SinkParked, subject, cause, to_do)
+        .about([ResourceKind::Sink.named(&backlog.sink)])
 }
 
 impl SinkService {
@@ -62,25 +80,27 @@ impl SinkService {
             sinks: Vec::new(),
             up,
         };
+
         let free = self.disk.health().space.map_or(u64::MAX, |space| {
             space.free.saturating_sub(self.disk.reserve())
         });
         let room = bytes_max.saturating_sub(status.bytes).min(free);
+
         for (name, sink) in &state.sections.sinks.by_name {
             let mut backlog = Backlog {
                 sink: name.clone(),
                 last_error: self.errors.lock().get(name).cloned(),
                 ..Backlog::default()
             };
+
             let mut oldest = Vec::new();
-            for fed in feeds_of(&state, sink) {
-                let count = self.backlog().count(fed.id, fed.log);
-                (backlog.waiting, backlog.parked) = (
-                    backlog.waiting + count.waiting,
-                    backlog.parked + count.parked,
-                );
+            for bucket_feed in feeds_of(&state, sink) {
+                let count = self.backlog().count(bucket_feed.id, bucket_feed.log);
+                backlog.waiting += count.waiting;
+                backlog.parked += count.parked;
                 oldest.extend(count.oldest);
             }
+
             backlog.oldest_ms = oldest
                 .into_iter()
                 .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
@@ -100,7 +120,7 @@ impl SinkService {
         status
     }
 
-    /// All sinks by name.
+    /// Returns all sinks in the order of their names, without the link to the second site.
     pub async fn views(&self, may_define: bool) -> Vec<SinkView> {
         let state = self.control.state();
         let sinks: Vec<_> = state
@@ -110,24 +130,25 @@ impl SinkService {
             .iter()
             .filter(|(name, _)| *name != SITE)
             .collect();
-        let answers = if sinks.is_empty() {
+        let responses = if sinks.is_empty() {
             Vec::new()
         } else {
-            self.ask_all(SinkRequest::Status).await
+            self.request_all(SinkRequest::Status).await
         };
         sinks
             .into_iter()
-            .map(|(name, sink)| self.view_of(name, sink, &answers, may_define))
+            .map(|(name, sink)| self.view_of(name, sink, &responses, may_define))
             .collect()
     }
 
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SinkView, NodeError> {
-        // The sink first: when its copy has ended, the backlog has all of that copy.
+        // Read the sink before the backlog. If its copy has ended, the backlog then includes the
+        // whole copy.
         let (sink, _) = self.find(name).await?;
         Ok(self.view_of(
             name,
             &sink,
-            &self.ask_all(SinkRequest::Status).await,
+            &self.request_all(SinkRequest::Status).await,
             may_define,
         ))
     }
@@ -136,27 +157,29 @@ impl SinkService {
         &self,
         name: &str,
         sink: &Sink,
-        answers: &[(NodeId, SinkResponse)],
+        responses: &[(NodeId, SinkResponse)],
         may_define: bool,
     ) -> SinkView {
         let state = self.control.state();
-        let mut told = Vec::new();
+        let mut statuses = Vec::new();
         let mut silent = Vec::new();
-        for (node, answer) in answers {
-            let status = if let SinkResponse::Status(status) = answer {
+        for (node, response) in responses {
+            let status = if let SinkResponse::Status(status) = response {
                 Some(status)
             } else {
                 None
             };
-            told.extend(status);
+            statuses.extend(status);
             if status
-                .is_none_or(|status| !status.up.iter().eq(answers.iter().map(|(node, _)| node)))
+                .is_none_or(|status| !status.up.iter().eq(responses.iter().map(|(node, _)| node)))
             {
                 silent.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
-        let parts = || {
-            told.iter()
+
+        let backlogs = || {
+            statuses
+                .iter()
                 .flat_map(|status| &status.sinks)
                 .filter(|backlog| backlog.sink == name)
         };
@@ -166,15 +189,16 @@ impl SinkService {
             .filter(|(_, feed)| feed.copied_to.is_some())
             .map(|(bucket, _)| bucket.clone());
         let copying: Vec<_> = copying.collect();
-        let waiting: u64 = parts().map(|it| it.waiting).sum();
-        let last_error = parts().find_map(|it| it.last_error.clone());
+        let waiting: u64 = backlogs().map(|it| it.waiting).sum();
+        let last_error = backlogs().find_map(|it| it.last_error.clone());
         let states = [
             (sink.paused, "paused"),
             (last_error.is_some(), "failing"),
             (!copying.is_empty(), "copying"),
             (waiting > 0, "sending"),
         ];
-        let fullest = told
+
+        let fullest = statuses
             .iter()
             .min_by_key(|status| status.bytes_max.saturating_sub(status.bytes));
         let document = sink.document();
@@ -220,10 +244,10 @@ impl SinkService {
 
 impl Subsystem for SinkService {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let level = |it: &Backlog| {
+        let level = |backlog: &Backlog| {
             (
-                Series::new("changes", ("sink", &it.sink), WAITING, Measure::Level),
-                it.waiting,
+                Series::new("changes", ("sink", &backlog.sink), WAITING, Measure::Level),
+                backlog.waiting,
             )
         };
         self.status.lock().sinks.iter().map(level).collect()
@@ -292,84 +316,73 @@ impl Subsystem for SinkService {
     fn findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let status = self.status.lock().clone();
-        let me = Subject::Node(self.cluster.who.node);
+        let subject = Subject::Node(self.cluster.who.node);
         let Some(first) = status.sinks.first() else {
             return Vec::new();
         };
-        let mut found = Vec::new();
+
+        let mut findings = Vec::new();
         let wall_ms = WallTime::now().as_millis();
-        let is_behind = |it: &&Backlog| {
+        let is_behind = |backlog: &&Backlog| {
             let allowed_ms = state
-                .sink(&it.sink)
+                .sink(&backlog.sink)
                 .map_or(u64::MAX, |sink| sink.definition.behind_ms);
-            it.hours_left.is_some()
-                && it
+            backlog.hours_left.is_some()
+                && backlog
                     .oldest_ms
                     .is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
         };
         let behind: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
-        if let Some(worst) = behind.iter().min_by_key(|it| it.hours_left) {
-            let told = behind.iter().map(|it| {
-                let why = it
+        if let Some(worst) = behind.iter().min_by_key(|backlog| backlog.hours_left) {
+            let causes = behind.iter().map(|backlog| {
+                let why = backlog
                     .last_error
                     .as_ref()
                     .map(|why| format!(": {why}"))
                     .unwrap_or_default();
-                let since = it.oldest_ms.map(time::rfc3339).unwrap_or_default();
+                let since = backlog.oldest_ms.map(time::rfc3339).unwrap_or_default();
                 format!(
                     "Changes for {} have waited since {since}{why}.",
-                    called(&it.sink)
+                    describe_sink(&backlog.sink)
                 )
             });
-            let left = worst
-                .hours_left
-                .map(|hours| format!("At this rate the log is full in {}.", time_left(hours)));
+            let left = worst.hours_left.map(|hours| {
+                format!(
+                    "At this rate the log is full in {}.",
+                    describe_time_left(hours)
+                )
+            });
             let to_do = format!(
                 "Start or correct the receiver; `{}` says more. Nothing is lost meanwhile.",
                 show_command(&worst.sink)
             );
+
             let mut finding = Finding::new(
                 Code::SinkBehind,
-                me,
-                told.chain(left).collect::<Vec<_>>().join(" "),
+                subject,
+                causes.chain(left).collect::<Vec<_>>().join(" "),
                 to_do,
             );
             finding.facts.onsets_ms = behind.iter().filter_map(|it| it.oldest_ms).collect();
-            found.push(finding.about(behind.iter().map(|it| ResourceKind::Sink.named(&it.sink))));
-        } else if self.outboxes.left_for_ms() > OUTBOX_STUCK_MS {
+            findings
+                .push(finding.about(behind.iter().map(|it| ResourceKind::Sink.named(&it.sink))));
+        } else if self.outboxes.oldest_leftover_ms() > OUTBOX_STUCK_MS {
             let cause = "Changes of a strong bucket have not reached the change log for a minute."
                 .to_owned();
-            found.push(Finding::new(
+            findings.push(Finding::new(
                 Code::SinkBehind,
-                me,
+                subject,
                 cause,
                 "Mend the alarms of disks and machines. Nothing is lost meanwhile.",
             ));
         }
-        if let Some(it) = status.sinks.iter().find(|it| it.parked > 0) {
-            let to_do = format!(
-                "See them with `{}`. Correct the receiver and retry them, or drop them.",
-                if it.sink == SITE {
-                    show_command(SITE)
-                } else {
-                    format!("ringfort sink parked {}", it.sink)
-                }
-            );
-            found.push(
-                Finding::new(
-                    Code::SinkParked,
-                    me,
-                    format!(
-                        "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
-                        called(&it.sink)
-                    ),
-                    to_do,
-                )
-                .about([ResourceKind::Sink.named(&it.sink)]),
-            );
+
+        if let Some(backlog) = status.sinks.iter().find(|backlog| backlog.parked > 0) {
+            findings.push(parked_finding(backlog, subject));
         }
+
         if !self.full_logs().is_empty() {
-            let most = status
+            let largest = status
                 .sinks
                 .iter()
                 .max_by_key(|it| it.waiting + it.parked)
@@ -377,34 +390,34 @@ impl Subsystem for SinkService {
             let cause = format!(
                 "The change logs have reached their limit of {} KiB; most changes wait for {}.",
                 status.bytes_max / 1024,
-                called(&most.sink)
+                describe_sink(&largest.sink)
             );
-            found.push(
+            findings.push(
                 Finding::new(
                     Code::LogFull,
-                    me,
+                    subject,
                     cause,
                     "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
                 )
-                .about([ResourceKind::Sink.named(&most.sink)]),
+                .about([ResourceKind::Sink.named(&largest.sink)]),
             );
         }
-        found
+        findings
     }
 
-    /// Without the receivers' addresses.
+    /// The bundle omits the receivers' addresses.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
-            let sink = |it: SinkView| {
-                let kind = if it.definition.to == ringfort_proto::change_log::sink::PULL {
+            let sink = |view: SinkView| {
+                let kind = if view.definition.to == ringfort_proto::change_log::sink::PULL {
                     "pull"
                 } else {
                     "push"
                 };
                 json!({
-                    "name": it.name, "kind": kind, "bucket": it.definition.buckets, "state": it.state,
-                    "waiting": it.waiting, "parked": it.parked, "since": it.oldest, "failure": it.last_error,
-                    "bytes": it.log_bytes, "bytes_max": it.log_bytes_max,
+                    "name": view.name, "kind": kind, "bucket": view.definition.buckets, "state": view.state,
+                    "waiting": view.waiting, "parked": view.parked, "since": view.oldest, "failure": view.last_error,
+                    "bytes": view.log_bytes, "bytes_max": view.log_bytes_max,
                 })
             };
             json!({ "sinks": self.views(false).await.into_iter().map(sink).collect::<Vec<_>>() })

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::balance::parse_id;
 use super::view::{Affected, ParkedView};
-use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid};
+use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_of, invalid};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::{EntryId, Segment, SinkId};
@@ -21,12 +21,12 @@ use ringfort_runtime::error::NodeError;
 
 const IDS_MAX: usize = 10_000;
 const PARKED_PAGE_MAX: usize = 100;
-/// Parked entries that one node returns per request.
-const PARKED_STEP: usize = 2000;
+/// The number of parked entries that one node returns per request.
+const PARKED_PER_REQUEST: usize = 2000;
 const SHOWN_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum SinkOrder {
     /// Sends delivered events once more, with the same ids.
     Resend,
     /// Sends parked events once more.
@@ -45,8 +45,8 @@ pub enum Listing {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Selection {
-    /// Whole hours.
+pub enum EventSelection {
+    /// Selects the events of all whole hours that this span touches.
     Between {
         from_ms: u64,
         to_ms: u64,
@@ -55,8 +55,8 @@ pub enum Selection {
     All,
 }
 
-impl Order {
-    /// The entries with the outcome that this order changes.
+impl SinkOrder {
+    /// Returns the entries whose outcome this order can change.
     fn candidates(self, progress: &Progress, feed: SinkId) -> Tally {
         if self == Self::Resend {
             progress.with(feed, Outcome::Delivered)
@@ -68,51 +68,56 @@ impl Order {
 
 fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
     let mut all = BTreeMap::<Segment, Tally>::new();
-    ids.into_iter()
-        .for_each(|id| all.entry(id.segment).or_default().add(id.number));
+    for id in ids {
+        all.entry(id.segment).or_default().add(id.number);
+    }
     all
 }
 
 impl SinkService {
-    pub(super) fn parked_here(
+    pub(super) fn handle_parked(
         &self,
         name: &str,
         after: Option<EntryId>,
         limit: usize,
     ) -> SinkResponse {
-        self.learn_changes();
+        self.read_changed_progress();
         let state = self.control.state();
         let backlog = self.backlog();
         let mut all = Vec::new();
-        for fed in state
+        for bucket_feed in state
             .sink(name)
             .into_iter()
             .flat_map(|sink| feeds_of(&state, sink))
         {
             let later = backlog
-                .parked(fed.id, fed.log)
+                .parked(bucket_feed.id, bucket_feed.log)
                 .filter(|(id, _)| Some(*id) > after);
             all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
         }
+
         all.sort();
         all.truncate(limit);
         SinkResponse::Parked(all)
     }
 
-    pub(super) fn waiting_here(
+    pub(super) fn handle_waiting(
         &self,
         name: &str,
         after: Option<EntryId>,
         limit: usize,
     ) -> SinkResponse {
-        self.learn_changes();
+        self.read_changed_progress();
         let state = self.control.state();
         let feeds = state
             .sink(name)
             .into_iter()
             .flat_map(|sink| feeds_of(&state, sink));
         let ids: BTreeSet<_> = feeds
-            .flat_map(|fed| self.backlog().waiting(fed.id, fed.log, after, limit))
+            .flat_map(|bucket_feed| {
+                self.backlog()
+                    .waiting(bucket_feed.id, bucket_feed.log, after, limit)
+            })
             .collect();
         SinkResponse::Parked(
             ids.into_iter()
@@ -142,16 +147,19 @@ impl SinkService {
                 limit,
             },
         };
-        for (node, answer) in self.ask_all(request).await {
-            let SinkResponse::Parked(some) = answer else {
+
+        for (node, response) in self.request_all(request).await {
+            let SinkResponse::Parked(page) = response else {
                 return Err(self.unavailable(node));
             };
-            all.extend(some);
+
+            all.extend(page);
         }
+
         Ok(all.into_iter().take(limit).collect())
     }
 
-    /// A page of the parked or waiting events, the oldest hour first.
+    /// Returns a page of the parked or waiting events, the oldest hour first.
     pub async fn list(
         &self,
         name: &str,
@@ -164,6 +172,7 @@ impl SinkService {
         if !(1..=PARKED_PAGE_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
         }
+
         let mut views = Vec::new();
         for (id, why) in self.listed_ids(name, listing, after, limit).await? {
             let change = self
@@ -171,11 +180,11 @@ impl SinkService {
                 .read_key(&id.index_key(), None)
                 .await?
                 .and_then(|entry| Change::of(&entry));
-            let Some((change, fed)) =
-                change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket))
-            else {
+            let bucket_feed = feeds.iter().find(|feed| feed.log == id.segment.bucket);
+            let (Some(change), Some(bucket_feed)) = (change, bucket_feed) else {
                 continue;
             };
+
             let shown = self
                 .with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX)
                 .await
@@ -184,11 +193,12 @@ impl SinkService {
             let event = shown
                 .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
                 .map(|((), change)| {
-                    event::render(self.cluster.who.cluster, id, &fed.bucket, &change)
+                    event::render(self.cluster.who.cluster, id, &bucket_feed.bucket, &change)
                 });
+
             views.push(ParkedView {
                 id: id.to_string(),
-                bucket: fed.bucket.clone(),
+                bucket: bucket_feed.bucket.clone(),
                 key: event::subject(&change.key.0),
                 why,
                 event,
@@ -197,21 +207,23 @@ impl SinkService {
         Ok(views)
     }
 
-    /// After an error the order may be partly applied. It is safe to repeat.
+    /// Applies an order to the selected events. After an error it may be partly applied, and is
+    /// safe to repeat.
     pub async fn order(
         &self,
         caller: &Caller,
         name: &str,
-        order: Order,
-        selection: Selection,
+        order: SinkOrder,
+        selection: EventSelection,
     ) -> Result<Affected, NodeError> {
         let (_, feeds) = self.find(name).await?;
         let chosen = self.select(name, &feeds, order, selection).await?;
+
         let (action, verb) = match order {
-            Order::Resend => (AuditAction::WriteData, "resends events"),
-            Order::Retry => (AuditAction::WriteData, "retries parked events"),
-            Order::Drop => (AuditAction::DeleteData, "drops parked events"),
-            Order::Park => (AuditAction::WriteData, "parks waiting events"),
+            SinkOrder::Resend => (AuditAction::WriteData, "resends events"),
+            SinkOrder::Retry => (AuditAction::WriteData, "retries parked events"),
+            SinkOrder::Drop => (AuditAction::DeleteData, "drops parked events"),
+            SinkOrder::Park => (AuditAction::WriteData, "parks waiting events"),
         };
         self.control
             .record_audit(
@@ -220,33 +232,48 @@ impl SinkService {
                 format!("{verb} of sink `{name}`"),
             )
             .await?;
+
         let feeds = &feeds;
-        let number = draw();
-        let amend = |(segment, numbers): (Segment, Tally)| async move {
-            let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else {
+        let order_id = draw();
+        let apply_order = |(segment, numbers): (Segment, Tally)| async move {
+            let Some(bucket_feed) = feeds
+                .iter()
+                .find(|bucket_feed| bucket_feed.log == segment.bucket)
+            else {
                 return Ok(Affected::default());
             };
+
             let stored = self.keys.read_key(&segment.index_key(), None).await?;
             let mut progress = Progress::of(stored.as_deref());
             let numbers = match order {
-                Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
-                Order::Resend | Order::Retry | Order::Drop => {
-                    numbers.common(&order.candidates(&progress, fed.id))
+                SinkOrder::Park => {
+                    progress.waiting(bucket_feed.id, &self.existing(segment, &numbers).await?)
+                }
+                SinkOrder::Resend | SinkOrder::Retry | SinkOrder::Drop => {
+                    numbers.common(&order.candidates(&progress, bucket_feed.id))
                 }
             };
+
             let chosen = numbers.count();
             let mut events = chosen;
             match order {
-                Order::Park => numbers
-                    .iter()
-                    .for_each(|it| progress.park(fed.id, it, "an operator parked it")),
-                Order::Drop => numbers
-                    .iter()
-                    .for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
-                Order::Resend | Order::Retry => {
-                    events = progress.request_resend(fed.id, number, numbers).count()
+                SinkOrder::Park => {
+                    for number in numbers.iter() {
+                        progress.park(bucket_feed.id, number, "an operator parked it");
+                    }
+                }
+                SinkOrder::Drop => {
+                    for number in numbers.iter() {
+                        progress.record(bucket_feed.id, number, Outcome::Dropped);
+                    }
+                }
+                SinkOrder::Resend | SinkOrder::Retry => {
+                    events = progress
+                        .request_resend(bucket_feed.id, order_id, numbers)
+                        .count()
                 }
             }
+
             if events > 0 {
                 let replaced = stored
                     .map(|stored| stored.context.clone())
@@ -254,34 +281,40 @@ impl SinkService {
                 self.keys
                     .save_progress(segment, &progress, replaced)
                     .await?;
+
                 // The sender need not be among the owners that have confirmed the write.
-                if order == Order::Park {
-                    self.ask_all(SinkRequest::Learn { segment, progress }).await;
+                if order == SinkOrder::Park {
+                    self.request_all(SinkRequest::Learn { segment, progress })
+                        .await;
                 }
             }
+
             Ok::<_, NodeError>(Affected {
                 events,
                 gone: chosen - events,
             })
         };
-        let add = |all: Affected, one: Affected| async move {
+
+        let add = |total: Affected, part: Affected| async move {
             Ok(Affected {
-                events: all.events + one.events,
-                gone: all.gone + one.gone,
+                events: total.events + part.events,
+                gone: total.gone + part.gone,
             })
         };
         let affected = stream::iter(chosen)
-            .map(amend)
-            .buffer_unordered(AT_ONCE)
+            .map(apply_order)
+            .buffer_unordered(CONCURRENCY_MAX)
             .try_fold(Affected::default(), add)
             .await;
-        // This makes the senders read the order now. By themselves they do so once a second.
-        self.ask_all(SinkRequest::Status).await;
+
+        // A status request makes the senders read the order now. Otherwise they do so once a
+        // second.
+        self.request_all(SinkRequest::Status).await;
         affected
     }
 
-    /// Those of these entries that the log holds. An outcome for an invented id would show in the
-    /// balance.
+    /// Returns those of the entries that the log holds, because an outcome for an unknown id would
+    /// show in the balance.
     async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
         let mut found = Tally::default();
         for number in numbers.iter().collect::<Vec<_>>() {
@@ -300,55 +333,64 @@ impl SinkService {
     async fn select(
         &self,
         name: &str,
-        feeds: &[Fed],
-        order: Order,
-        selection: Selection,
+        feeds: &[BucketFeed],
+        order: SinkOrder,
+        selection: EventSelection,
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
         // Senders may know outcomes that they have not saved yet.
-        self.ask_all(SinkRequest::Save).await;
+        self.request_all(SinkRequest::Save).await;
+
         let mut chosen = BTreeMap::new();
         match selection {
-            Selection::Ids(ids) if ids.len() > IDS_MAX => {
+            EventSelection::Ids(ids) if ids.len() > IDS_MAX => {
                 return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
             }
-            Selection::Ids(ids) => {
+            EventSelection::Ids(ids) => {
                 chosen = by_segment(
                     ids.iter()
                         .map(|id| parse_id("ids", id))
                         .collect::<Result<Vec<_>, _>>()?,
                 )
             }
-            Selection::Between { .. } | Selection::All if order == Order::Park => {
+            EventSelection::Between { .. } | EventSelection::All if order == SinkOrder::Park => {
                 return Err(invalid(
                     "ids",
                     "name the events to park; to hold back all of them, pause the sink",
                 ));
             }
-            Selection::Between { from_ms, to_ms } => {
-                for day in self.days(from_ms, to_ms)? {
-                    for fed in feeds {
-                        let found = self.progress_of(None, fed.log, &day).await?.into_iter();
+            EventSelection::Between { from_ms, to_ms } => {
+                for day in self.split_into_days(from_ms, to_ms)? {
+                    for bucket_feed in feeds {
+                        let found = self
+                            .progress_of(None, bucket_feed.log, &day)
+                            .await?
+                            .into_iter();
                         chosen.extend(
-                            found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))),
+                            found.map(|(segment, it)| {
+                                (segment, order.candidates(&it, bucket_feed.id))
+                            }),
                         );
                     }
                 }
             }
-            Selection::All if order == Order::Resend => {
+            EventSelection::All if order == SinkOrder::Resend => {
                 return Err(invalid("from", "say from when to resend, or give `ids`"));
             }
-            Selection::All => {
+            EventSelection::All => {
                 let mut after = None;
                 while let page @ [.., (last, _)] = &self
-                    .listed_ids(name, Listing::Parked, after, PARKED_STEP)
+                    .listed_ids(name, Listing::Parked, after, PARKED_PER_REQUEST)
                     .await?[..]
                 {
-                    page.iter()
-                        .for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
+                    for (id, _) in page {
+                        chosen.entry(id.segment).or_default().add(id.number);
+                    }
+
                     after = Some(*last);
                 }
             }
         }
+
         chosen.retain(|_, numbers| !numbers.is_empty());
         Ok(chosen)
     }

@@ -1,6 +1,6 @@
-//! Finds the outboxes of strong keys that their writers have not emptied, and logs them. An owner
-//! reads the whole bucket once after its start. From then on it looks at each key a moment after it
-//! has changed.
+//! Finds the outboxes of strong keys that their writers have not emptied (leftovers), and logs
+//! them. An owner scans the whole bucket once after its start. From then on it checks each key a
+//! moment after it has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -31,34 +31,34 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(250);
-/// Most outboxes are empty by then.
-const LOOK_AFTER_MS: u64 = 500;
-/// How long the first live owner leaves a version to its writer, and how long the other owners do.
-const LEFT_AFTER_MS: [u64; 2] = [2_000, 8_000];
+/// The delay before a changed key is checked. Most outboxes are empty by then.
+const CHECK_AFTER_MS: u64 = 500;
+/// How long a version is left to its writer: by the first live owner, and by the other owners.
+const LEFTOVER_AFTER_MS: [u64; 2] = [2_000, 8_000];
 const SCAN_MS: u64 = 100;
-const AT_ONCE: usize = 32;
+const CONCURRENCY_MAX: usize = 32;
 const PAGE_KEYS: usize = 1000;
 
 pub(super) struct Outboxes {
     keys: Keys,
     store: Arc<DiskStore>,
 
-    /// Held during reads of the disk, so only blocking threads take it.
-    buckets: Mutex<BTreeMap<BucketId, Followed>>,
-    /// The keys that are left now, and how long the oldest has been.
-    left: Mutex<(Vec<IndexKey>, u64)>,
+    /// This lock is held during reads of the disk, so only blocking threads take it.
+    buckets: Mutex<BTreeMap<BucketId, BucketScan>>,
+    /// The keys with leftovers, and the age of the oldest leftover in milliseconds.
+    leftovers: Mutex<(Vec<IndexKey>, u64)>,
     logged: AtomicU64,
 }
 
 #[derive(Default)]
-struct Followed {
+struct BucketScan {
     cursor: Option<Cursor>,
     unscanned: Partitions,
     /// The store's count of repairs when the last scan began.
     repairs: u64,
-    /// Keys that may have an outbox, each with its oldest version at the last look, and since when
-    /// that is so.
-    suspects: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
+    /// The keys that may have an outbox, each with its oldest version at the last check and the
+    /// time at which that version was first seen.
+    candidates: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
 
 fn index_key(bucket: BucketId, key: &Blob) -> Option<IndexKey> {
@@ -72,13 +72,13 @@ impl Outboxes {
             store: runtime.store.clone(),
 
             buckets: Mutex::default(),
-            left: Mutex::default(),
+            leftovers: Mutex::default(),
             logged: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn left_for_ms(&self) -> u64 {
-        self.left.lock().1
+    pub(super) fn oldest_leftover_ms(&self) -> u64 {
+        self.leftovers.lock().1
     }
 
     pub(super) fn logged(&self) -> u64 {
@@ -94,15 +94,17 @@ impl Outboxes {
             .collect()
     }
 
-    pub(super) async fn keep_looking(self: &Arc<Self>) {
+    pub(super) async fn keep_scanning(self: &Arc<Self>) {
         let mut had_buckets = true;
         loop {
             tick::next(TICK).await;
             let buckets = self.strong_buckets();
             if std::mem::replace(&mut had_buckets, !buckets.is_empty()) {
-                let this = Arc::clone(self);
-                if let Err(error) =
-                    worker::block("finding outboxes", move || this.look(&buckets)).await
+                let outboxes = Arc::clone(self);
+                if let Err(error) = worker::block("finding outboxes", move || {
+                    outboxes.find_leftovers(&buckets)
+                })
+                .await
                 {
                     tracing::debug!(%error, "outboxes cannot be searched now");
                 }
@@ -110,55 +112,62 @@ impl Outboxes {
         }
     }
 
-    /// Apart from [`Self::keep_looking`], which must not miss changes while this waits for a
-    /// majority.
-    pub(super) async fn keep_finishing(&self) {
-        let finish = |key: IndexKey| async move {
+    /// Logs the leftovers. This runs apart from [`Self::keep_scanning`], which must not miss
+    /// changes while this task waits for a majority.
+    pub(super) async fn keep_logging_leftovers(&self) {
+        let log_leftover = |key: IndexKey| async move {
             let versions = self.keys.strong().outbox(&key).await?;
             let count = versions.len() as u64;
+
             // Without versions the trim still replaces this node's outdated copy.
             Box::pin(self.keys.log_versions(&key, versions)).await?;
             self.logged.fetch_add(count, Ordering::Relaxed);
             Ok::<_, NodeError>(())
         };
+
         loop {
             tick::next(4 * TICK).await;
-            let left = std::mem::take(&mut self.left.lock().0);
+            let leftovers = std::mem::take(&mut self.leftovers.lock().0);
+
             // A key that fails is found again, and its age raises the alarm.
-            stream::iter(left)
-                .map(finish)
-                .buffer_unordered(AT_ONCE)
+            stream::iter(leftovers)
+                .map(log_leftover)
+                .buffer_unordered(CONCURRENCY_MAX)
                 .count()
                 .await;
         }
     }
 
-    /// Scans for about `scan_ms`, because the feeds of all buckets must be drained in between.
+    /// Adds the changed keys of a bucket to its candidates, and continues its scan. The scan pauses
+    /// after about `scan_ms`, because the feeds of all buckets must be drained in between.
     fn follow(
         &self,
         bucket: BucketId,
-        followed: &mut Followed,
+        scan_state: &mut BucketScan,
         scan_ms: u64,
     ) -> Result<(), NodeError> {
         let changed = self
             .store
             .feeds()
-            .drain(bucket, followed.cursor.take())
+            .drain(bucket, scan_state.cursor.take())
             .ok_or(NodeError::Busy)?;
+
         let mut keys = changed.keys;
         let repairs = self.store.damage().repairs();
-        if changed.has_gap || followed.repairs != repairs {
+        if changed.has_gap || scan_state.repairs != repairs {
             self.keys.wait_for_whole_index()?;
-            followed.unscanned = Partitions::ALL;
-            followed.repairs = repairs;
+            scan_state.unscanned = Partitions::ALL;
+            scan_state.repairs = repairs;
         }
+
         let until = SteadyTime::now() + Duration::from_millis(scan_ms);
-        for partition in followed
+
+        for partition in scan_state
             .unscanned
             .iter()
             .take_while(|_| SteadyTime::now() < until)
         {
-            followed.unscanned.remove(partition);
+            scan_state.unscanned.remove(partition);
             if self
                 .store
                 .summaries()
@@ -183,13 +192,15 @@ impl Outboxes {
                 Err(error) => return Err(error.into()),
             }
         }
+
         for key in keys {
-            followed
-                .suspects
+            scan_state
+                .candidates
                 .entry(key)
                 .or_insert((None, SteadyTime::now()));
         }
-        followed.cursor = Some(changed.next);
+
+        scan_state.cursor = Some(changed.next);
         Ok(())
     }
 
@@ -200,62 +211,77 @@ impl Outboxes {
         Ok(cell.and_then(|cell| Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)))
     }
 
-    fn look(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
+    fn find_leftovers(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
         let mut all = self.buckets.lock();
         all.retain(|bucket, _| buckets.contains(bucket));
-        let mut left = Vec::new();
+
+        let mut leftovers = Vec::new();
         let mut longest_ms = 0;
         for bucket in buckets {
-            let followed = all.entry(*bucket).or_default();
-            self.follow(*bucket, followed, SCAN_MS)?;
+            let scan_state = all.entry(*bucket).or_default();
+            self.follow(*bucket, scan_state, SCAN_MS)?;
             let now = SteadyTime::now();
-            followed.suspects.retain(|key, (known, since)| {
+            scan_state.candidates.retain(|key, (known, since)| {
                 let age_ms = time::millis(now.since(*since));
-                let Some(key) = index_key(*bucket, key).filter(|_| age_ms >= LOOK_AFTER_MS) else {
+                if age_ms < CHECK_AFTER_MS {
+                    return true;
+                }
+
+                let Some(key) = index_key(*bucket, key) else {
                     return true;
                 };
+
                 // After a failed read the key is checked again in the next round.
                 let Ok(oldest) = self.oldest_version(&key) else {
                     return true;
                 };
+
                 let Some(oldest) = oldest else { return false };
-                let [as_first, as_other] = LEFT_AFTER_MS;
                 if known.replace(oldest) != Some(oldest) {
                     *since = now;
-                } else if age_ms
-                    >= self
-                        .keys
-                        .strong()
-                        .first_owner(&key)
-                        .map_or(as_first, |_| as_other)
-                {
-                    longest_ms = longest_ms.max(age_ms);
-                    left.push(key);
+                    return true;
                 }
+
+                let [first_owner_ms, other_owner_ms] = LEFTOVER_AFTER_MS;
+                let is_first_owner = self.keys.strong().first_owner(&key).is_none();
+                let delay_ms = if is_first_owner {
+                    first_owner_ms
+                } else {
+                    other_owner_ms
+                };
+                if age_ms >= delay_ms {
+                    longest_ms = longest_ms.max(age_ms);
+                    leftovers.push(key);
+                }
+
                 true
             });
         }
-        *self.left.lock() = (left, longest_ms);
+
+        *self.leftovers.lock() = (leftovers, longest_ms);
         Ok(())
     }
 
-    /// The next keys that have an outbox in this node's copy.
+    /// Returns the next page of keys that have an outbox in this node's replica.
     pub(super) async fn page(
         self: &Arc<Self>,
         bucket: BucketId,
         after: Blob,
     ) -> Result<Vec<Blob>, NodeError> {
-        let this = Arc::clone(self);
+        let outboxes = Arc::clone(self);
         worker::block("finding outboxes", move || {
-            let mut all = this.buckets.lock();
-            let followed = all.entry(bucket).or_default();
-            this.follow(bucket, followed, 30 * SCAN_MS)?;
-            if !followed.unscanned.is_empty() {
+            let mut all = outboxes.buckets.lock();
+            let scan_state = all.entry(bucket).or_default();
+            outboxes.follow(bucket, scan_state, 30 * SCAN_MS)?;
+            if !scan_state.unscanned.is_empty() {
                 return Err(NodeError::Busy);
             }
-            let later = followed.suspects.keys().filter(|key| **key > after);
+
+            let later = scan_state.candidates.keys().filter(|key| **key > after);
+
             // An unreadable key is listed, because it may have an outbox.
-            let may_have_outbox = |key: IndexKey| !matches!(this.oldest_version(&key), Ok(None));
+            let may_have_outbox =
+                |key: IndexKey| !matches!(outboxes.oldest_version(&key), Ok(None));
             let held = later.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
             Ok(held.take(PAGE_KEYS).cloned().collect())
         })
@@ -264,7 +290,8 @@ impl Outboxes {
 }
 
 impl SinkService {
-    /// Includes every key of a bucket that has a chosen version which is not in the log.
+    /// Returns the keys of a bucket that may have an outbox. They include every key with a chosen
+    /// version that is not in the log.
     pub(super) async fn keys_with_outboxes(
         &self,
         bucket: &str,
@@ -275,11 +302,12 @@ impl SinkService {
         if !bucket.definition.kind.is_strong() {
             return Ok(Vec::new());
         }
-        let mut answered = Vec::new();
+
+        let mut responders = Vec::new();
         for node in self.members_up() {
             let mut after = Blob::default();
             while let SinkResponse::Outboxes(page) = self
-                .ask(
+                .request_node(
                     node,
                     SinkRequest::Outboxes {
                         bucket: bucket.id,
@@ -290,13 +318,15 @@ impl SinkService {
             {
                 keys.extend(page.iter().filter_map(|key| index_key(bucket.id, key)));
                 let Some(last) = page.last() else {
-                    answered.push(node);
+                    responders.push(node);
                     break;
                 };
+
                 after = last.clone();
             }
         }
-        view.check_read_quorums(bucket.id, &answered)
-            .map(|()| keys.into_iter().collect())
+
+        view.check_read_quorums(bucket.id, &responders)?;
+        Ok(keys.into_iter().collect())
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::view::{BatchView, Refusal};
-use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid};
+use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_of, invalid};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
@@ -27,16 +27,16 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
-/// How often a waiting consumer's node asks the others.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+/// How often the node of a waiting consumer polls the other nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// Entries of one partition that are read to find their keys.
+/// The most entries of one partition that are read to find their keys.
 const WAITING_KEYS_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Pull {
+pub struct PullOptions {
     pub limit: usize,
     pub wait: Duration,
     pub lease: Duration,
@@ -65,31 +65,36 @@ fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
 }
 
 impl SinkService {
-    /// The next events of a pull sink; none after the wait.
+    /// Returns the next events of a pull sink, or an empty batch once the wait is over.
     pub async fn next(
         &self,
         caller: &Caller,
         name: &str,
-        pull: Pull,
+        pull: PullOptions,
     ) -> Result<BatchView, NodeError> {
         if !(1..=BATCH_EVENTS_MAX).contains(&pull.limit) {
             return Err(invalid("limit", format!("1 to {BATCH_EVENTS_MAX}")));
         }
+
         if pull.wait > WAIT_MAX {
             return Err(invalid("wait", "at most 5m"));
         }
+
         if !(LEASE_MIN..=LEASE_MAX).contains(&pull.lease) {
             return Err(invalid("lease", "1s to 1h"));
         }
-        let until = time::mono() + pull.wait;
+
+        let deadline = time::mono() + pull.wait;
+
         loop {
             self.control.recheck_access(caller)?;
             let Taken { batch, changes } = self
                 .take(name, pull.limit, BatchSizer::FULL.bytes_max(), pull.lease)
                 .await?;
-            let left = until.saturating_duration_since(time::mono());
-            if batch.is_some() || left.is_zero() || self.cluster.sends_away() {
-                let events = changes.iter().map(|(id, bucket, it)| {
+
+            let remaining = deadline.saturating_duration_since(time::mono());
+            if batch.is_some() || remaining.is_zero() || self.cluster.sends_away() {
+                let events = changes.iter().map(|(id, bucket, change)| {
                     event::render(self.cluster.who.cluster, *id, bucket, it)
                 });
                 return Ok(BatchView {
@@ -97,7 +102,8 @@ impl SinkService {
                     events: events.collect(),
                 });
             }
-            tokio::time::sleep(left.min(ASK_EVERY)).await;
+
+            tokio::time::sleep(remaining.min(POLL_INTERVAL)).await;
         }
     }
 
@@ -116,7 +122,8 @@ impl SinkService {
                 ))
                 .into());
         }
-        // Another node first each time, so that no backlog starves.
+
+        // Start at a random node each time, so that no node's backlog starves.
         let mut nodes = if sink.paused {
             Vec::new()
         } else {
@@ -128,6 +135,7 @@ impl SinkService {
             .unwrap_or(0);
         nodes.rotate_left(first);
         sort::by_key(&mut nodes, |node| self.cluster.is_silent(*node));
+
         let mut leases = Vec::new();
         let mut all = Vec::new();
         for node in nodes {
@@ -137,11 +145,12 @@ impl SinkService {
             {
                 break;
             }
+
             let sink = name.to_owned();
             let limit = limit - all.len();
             let lease_ms = time::millis(lease);
             if let SinkResponse::Taken { lease, changes } = self
-                .ask(
+                .request_node(
                     node,
                     SinkRequest::Take {
                         sink,
@@ -158,15 +167,19 @@ impl SinkService {
                 all.extend(changes);
             }
         }
-        let named = |(id, change): (EntryId, Change)| match feeds
+
+        let with_bucket_name = |(id, change): (EntryId, Change)| match feeds
             .iter()
-            .find(|fed| fed.log == id.segment.bucket)
+            .find(|bucket_feed| bucket_feed.log == id.segment.bucket)
         {
-            Some(fed) => Ok((id, fed.bucket.clone(), change)),
-            // The sink has just got another bucket. The lease ends by itself.
+            Some(bucket_feed) => Ok((id, bucket_feed.bucket.clone(), change)),
+            // A bucket has just been added to the sink. The lease expires by itself.
             None => Err(NodeError::Busy),
         };
-        let changes = all.into_iter().map(named).collect::<Result<_, _>>()?;
+        let changes = all
+            .into_iter()
+            .map(with_bucket_name)
+            .collect::<Result<_, _>>()?;
         Ok(Taken {
             batch: (!leases.is_empty()).then(|| leases.join("_")),
             changes,
@@ -182,36 +195,46 @@ impl SinkService {
         refused: Vec<Refusal>,
     ) -> Result<(), NodeError> {
         self.find(name).await?;
-        let parsed = |Refusal { id, why }| {
+        let parse_refusal = |Refusal { id, why }| {
             EntryId::parse(&id)
                 .map(|id| (id, why))
                 .ok_or_else(|| invalid("refused", "an `id` is not that of an event"))
         };
         let refused = refused
             .into_iter()
-            .map(parsed)
+            .map(parse_refusal)
             .collect::<Result<Vec<_>, _>>()?;
         self.check_refused(name, batch, &refused).await?;
+
         let confirm = |(node, lease)| {
             let request = SinkRequest::Confirm {
                 sink: name.to_owned(),
                 lease,
                 refused: refused.clone(),
             };
-            async move { (node, self.ask(node, request).await) }
+            async move { (node, self.request_node(node, request).await) }
         };
-        join_all(leases_of(batch)?.into_iter().map(confirm)).await.into_iter().try_for_each(|(node, answer)| {
-            // A consumer that repeats the request for a dead machine would never go on.
-            let is_gone = answer != SinkResponse::Done && !self.members_up().contains(&node);
-            if answer == SinkResponse::UnknownLease || is_gone {
+        let responses = join_all(leases_of(batch)?.into_iter().map(confirm)).await;
+
+        for (node, response) in responses {
+            if response == SinkResponse::Done {
+                continue;
+            }
+
+            // Report a dead machine as a conflict, or the consumer would retry forever.
+            let is_gone = !self.members_up().contains(&node);
+            if response == SinkResponse::UnknownLease || is_gone {
                 let why = "a machine that held a part of this batch is down or has restarted; those events come again";
                 return Err(Reason::Conflict.because(why).into());
             }
-            if answer == SinkResponse::Done { Ok(()) } else { Err(self.unavailable(node)) }
-        })
+
+            return Err(self.unavailable(node));
+        }
+        Ok(())
     }
 
-    /// A consumer that names a wrong id has meant another event, which must not count as delivered.
+    /// Fails if a refused id is not in the batch. The consumer then meant another event, which must
+    /// not count as delivered.
     async fn check_refused(
         &self,
         name: &str,
@@ -221,8 +244,9 @@ impl SinkService {
         if refused.is_empty() {
             return Ok(());
         }
-        let ask = |(node, lease)| {
-            self.ask(
+
+        let request_leased = |(node, lease)| {
+            self.request_node(
                 node,
                 SinkRequest::Leased {
                     sink: name.to_owned(),
@@ -230,17 +254,22 @@ impl SinkService {
                 },
             )
         };
+
         let mut leased = BTreeSet::new();
-        for answer in join_all(leases_of(batch)?.into_iter().map(ask)).await {
-            // No ids come for a repeat, or from a machine that will fail the confirmation too.
-            let SinkResponse::Parked(ids) = answer else {
+        for response in join_all(leases_of(batch)?.into_iter().map(request_leased)).await {
+            // A node returns no ids for a repeated confirmation, or if it will fail the
+            // confirmation too.
+            let SinkResponse::Parked(ids) = response else {
                 return Ok(());
             };
+
             if ids.is_empty() {
                 return Ok(());
             }
+
             leased.extend(ids.into_iter().map(|(id, _)| id));
         }
+
         match refused.iter().find(|(id, _)| !leased.contains(id)) {
             Some((id, _)) => Err(invalid(
                 "refused",
@@ -250,7 +279,7 @@ impl SinkService {
         }
     }
 
-    pub(super) fn leased_here(&self, name: &str, lease: u64) -> SinkResponse {
+    pub(super) fn handle_leased(&self, name: &str, lease: u64) -> SinkResponse {
         let backlog = self.backlog();
         SinkResponse::Parked(
             backlog
@@ -262,10 +291,10 @@ impl SinkService {
         )
     }
 
-    /// Lets the events of a batch come again at once.
+    /// Ends the leases of a batch, so that its events can be delivered again at once.
     pub async fn release(&self, name: &str, batch: &str) -> Result<(), NodeError> {
         let release = |(node, lease)| {
-            self.ask(
+            self.request_node(
                 node,
                 SinkRequest::Release {
                     sink: name.to_owned(),
@@ -286,12 +315,14 @@ impl SinkService {
         keys: &[(&str, &Blob)],
     ) -> Result<(), NodeError> {
         let state = self.control.state();
-        let of_log = |(bucket, key): &(&str, &Blob)| Some((state.log_id(bucket)?, (*key).clone()));
+        let with_log_id =
+            |(bucket, key): &(&str, &Blob)| Some((state.log_id(bucket)?, (*key).clone()));
         let keys: Vec<_> = keys
             .iter()
-            .map(of_log)
+            .map(with_log_id)
             .collect::<Option<_>>()
             .ok_or(NodeError::Busy)?;
+
         let withhold = |(node, lease)| {
             let request = SinkRequest::Withhold {
                 sink: name.to_owned(),
@@ -299,7 +330,7 @@ impl SinkService {
                 keys: keys.clone(),
             };
             async move {
-                if self.ask(node, request).await == SinkResponse::Done {
+                if self.request_node(node, request).await == SinkResponse::Done {
                     Ok(())
                 } else {
                     Err(self.unavailable(node))
@@ -312,7 +343,7 @@ impl SinkService {
             .collect()
     }
 
-    pub(super) fn withhold_here(
+    pub(super) fn handle_withhold(
         &self,
         name: &str,
         lease: u64,
@@ -330,6 +361,7 @@ impl SinkService {
             let Ok(Some(change)) = self.read_entry(*id) else {
                 return true;
             };
+
             keys.contains(&(id.segment.bucket, change.key))
         });
         self.backlog()
@@ -337,7 +369,7 @@ impl SinkService {
         SinkResponse::Done
     }
 
-    /// The next waiting entries of the partitions that this node sends, except `skipped`.
+    /// Returns the next waiting entries of the partitions that this node sends, except `skipped`.
     pub(super) async fn gather(
         &self,
         name: &str,
@@ -345,7 +377,7 @@ impl SinkService {
         bytes_max: usize,
         skipped: &[Item],
     ) -> Vec<(Item, Change)> {
-        self.read_new().await;
+        self.read_new_progress().await;
         let state = self.control.state();
         let feeds: Vec<_> = state
             .sink(name)
@@ -363,7 +395,7 @@ impl SinkService {
         self.changes_of(name, items, bytes_max).await
     }
 
-    /// As many of these entries as fit and can be read now.
+    /// Reads the changes of these entries, as many as fit `bytes_max` and can be read now.
     pub(super) async fn changes_of(
         &self,
         name: &str,
@@ -380,7 +412,7 @@ impl SinkService {
                     self.backlog().removed(id);
                     continue;
                 }
-                // Ends the batch, so that a failing disk logs one line for it.
+                // End the batch, so that a failing disk logs only one line for it.
                 Err(error) => {
                     tracing::warn!(%error, "an entry of a change log cannot be read; it is retried");
                     self.backlog()
@@ -393,8 +425,10 @@ impl SinkService {
             if bytes >= bytes_max {
                 break;
             }
+
             tokio::task::coop::consume_budget().await;
         }
+
         if name == SITE {
             // The site link reads the objects itself.
             return found
@@ -402,12 +436,14 @@ impl SinkService {
                 .map(|(item, _, change)| (item, change))
                 .collect();
         }
+
         let (filled, unreadable) = self.with_records(found, bytes_max).await;
-        unreadable.into_iter().for_each(|item| {
+
+        for item in unreadable {
             self.backlog
                 .lock()
-                .postpone(item, SteadyTime::now().as_millis())
-        });
+                .postpone(item, SteadyTime::now().as_millis());
+        }
         filled
     }
 
@@ -416,15 +452,16 @@ impl SinkService {
         Ok(skip_damaged(self.store.read(&id.index_key()))?.and_then(|stored| Change::of(&stored)))
     }
 
-    pub(super) async fn lease_here(
+    pub(super) async fn handle_take(
         &self,
         name: &str,
         limit: usize,
         bytes_max: usize,
         lease_ms: u64,
     ) -> SinkResponse {
-        let _turn = self.leasing.lock().await;
+        let _lease_guard = self.leasing.lock().await;
         let found = self.gather(name, limit, bytes_max, &[]).await;
+
         let lease = draw();
         let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
         if items.is_empty()
@@ -438,6 +475,7 @@ impl SinkService {
         {
             return SinkResponse::NotNow;
         }
+
         SinkResponse::Taken {
             lease,
             changes: found
@@ -447,7 +485,7 @@ impl SinkService {
         }
     }
 
-    pub(super) async fn confirm_here(
+    pub(super) async fn handle_confirm(
         &self,
         name: &str,
         lease: u64,
@@ -459,6 +497,7 @@ impl SinkService {
         else {
             return SinkResponse::UnknownLease;
         };
+
         self.record(items.iter().map(|item| {
             (
                 *item,
@@ -468,6 +507,7 @@ impl SinkService {
                     .map(|(_, why)| why.as_str()),
             )
         }));
+
         // A repeated confirmation has no entries left, and still waits for the save.
         if self.save().await {
             SinkResponse::Done
@@ -477,11 +517,12 @@ impl SinkService {
     }
 
     /// Records entries as delivered, or as parked where they have a reason.
-    pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
+    pub(super) fn record<'w>(&self, responses: impl Iterator<Item = (Item, Option<&'w str>)>) {
         let state = self.control.state();
         let mut backlog = self.backlog();
         let wall_ms = WallTime::now().as_millis();
-        for (item, why) in answers {
+
+        for (item, why) in responses {
             let mut sinks = state.sections.sinks.by_name.iter();
             if let Some((name, _)) =
                 sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0))
@@ -495,6 +536,7 @@ impl SinkService {
                     1,
                 );
             }
+
             self.delivered
                 .fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
             backlog.record(
@@ -506,8 +548,8 @@ impl SinkService {
         }
     }
 
-    /// The keys with an entry on this node that the second site has not received. `None` if they
-    /// are too many or not known yet. Blocks.
+    /// Returns the keys with an entry on this node that the second site has not received, or `None`
+    /// if they are too many or not known yet. This function blocks.
     pub(crate) fn waiting_keys(
         &self,
         bucket: &str,
@@ -518,9 +560,12 @@ impl SinkService {
             .sink(SITE)
             .into_iter()
             .flat_map(|sink| feeds_of(&state, sink));
-        let Some(Fed { id: feed, log, .. }) = feeds.find(|fed| fed.bucket == bucket) else {
+        let Some(BucketFeed { id: feed, log, .. }) =
+            feeds.find(|bucket_feed| bucket_feed.bucket == bucket)
+        else {
             return Some(BTreeSet::new());
         };
+
         let is_copied = state
             .sink(SITE)
             .ok()?
@@ -528,13 +573,17 @@ impl SinkService {
             .get(bucket)?
             .copied_to
             .is_none();
-        (is_copied && self.is_loaded.load(Ordering::Acquire)).then_some(())?;
+        if !is_copied || !self.is_loaded.load(Ordering::Acquire) {
+            return None;
+        }
+
         let held: Vec<_> = self
             .backlog()
             .held(log)
-            .filter(|(it, _)| it.partition == partition)
-            .map(|(it, held)| (it, held.clone()))
+            .filter(|(segment, _)| segment.partition == partition)
+            .map(|(segment, held)| (segment, held.clone()))
             .collect();
+
         let mut ids = Vec::new();
         for (segment, held) in held {
             let needed = Progress::of(self.store.read(&segment.index_key()).ok()?.as_deref())
@@ -545,8 +594,11 @@ impl SinkService {
                     .take(WAITING_KEYS_MAX + 1)
                     .map(|number| EntryId { segment, number }),
             );
-            (ids.len() <= WAITING_KEYS_MAX).then_some(())?;
+            if ids.len() > WAITING_KEYS_MAX {
+                return None;
+            }
         }
+
         ids.into_iter()
             .map(|id| Some(self.read_entry(id).ok()??.key.0.to_vec()))
             .collect()

@@ -36,15 +36,15 @@ use ringfort_runtime::worker;
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for
 /// each write.
 const LINGER: Duration = Duration::from_millis(25);
-/// A sender also polls, because orders and takeovers do not wake it.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A sender saves after so many entries, however fast it is. That bounds the repeats after a crash.
+/// A sender also polls at this interval, because orders and takeovers do not wake it.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A sender saves its progress after this many entries, which bounds the repeats after a crash.
 const UNSAVED_MAX: usize = 1000;
 /// Limits the receiver's response. It leaves room for a long reason for each event, or an echo of
 /// the batch.
-const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-struct Event {
+struct RenderedEvent {
     item: Item,
     json: Box<RawValue>,
     /// The size of its key and value.
@@ -52,23 +52,23 @@ struct Event {
 }
 
 /// A sender's task, which is aborted on drop.
-struct Running(Target, JoinHandle<()>);
+struct SenderTask(PushTarget, JoinHandle<()>);
 
-impl Drop for Running {
+impl Drop for SenderTask {
     fn drop(&mut self) {
         self.1.abort();
     }
 }
 
 #[derive(Clone, PartialEq, Eq)]
-struct Target {
+struct PushTarget {
     url: String,
     single: bool,
     key: Vec<u8>,
     authorization: Option<Secret>,
 }
 
-impl Target {
+impl PushTarget {
     fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
         let url = sink.definition.url.clone()?;
         let key = if export_of(&url).is_some() {
@@ -85,61 +85,69 @@ impl Target {
     }
 }
 
-struct Reply {
+struct DeliveryResult {
     answer: Answer,
-    /// Everyone who may view the cluster sees this, so it never quotes the receiver.
-    says: String,
-    /// `says` plus the receiver's text, for a rejected batch.
+    /// Describes the result. Everyone who may view the cluster sees it, so it never quotes the
+    /// receiver.
+    summary: String,
+    /// For a rejected batch, the summary followed by the receiver's text.
     why: String,
-    /// The events that a 2xx answer refuses, with their reasons.
+    /// The events that a 2xx response refuses, with their reasons.
     refused: BTreeMap<EntryId, String>,
     retry_after: Duration,
 }
 
-impl Reply {
-    fn without_answer(answer: Answer, says: String) -> Self {
+impl DeliveryResult {
+    fn new(answer: Answer, summary: String) -> Self {
         Self {
             answer,
-            says,
+            summary,
             why: String::new(),
             refused: BTreeMap::new(),
             retry_after: Duration::ZERO,
         }
     }
 
-    fn of(response: &Response, body: &[u8], batch: &[Event]) -> Self {
-        let says = format!("the receiver answers {}", response.head.status);
+    fn of(response: &Response, body: &[u8], batch: &[RenderedEvent]) -> Self {
+        let summary = format!("the receiver answers {}", response.head.status);
         match Answer::of_status(response.head.status.as_u16()) {
             Answer::Taken => match refused_of(response, body, batch) {
                 Ok(refused) => Self {
                     refused,
-                    ..Self::without_answer(Answer::Taken, says)
+                    ..Self::new(Answer::Taken, summary)
                 },
-                Err(flaw) => Self::without_answer(
+                Err(problem) => Self::new(
                     Answer::Failed,
-                    format!("{says}, which confirms nothing: {flaw}"),
+                    format!("{summary}, which confirms nothing: {problem}"),
                 ),
             },
             Answer::Rejected => {
-                let why = format!("{says}: {}", String::from_utf8_lossy(body).trim());
+                let why = format!("{summary}: {}", String::from_utf8_lossy(body).trim());
                 Self {
                     why: why.trim_end_matches([':', ' ']).to_owned(),
-                    ..Self::without_answer(Answer::Rejected, says)
+                    ..Self::new(Answer::Rejected, summary)
                 }
             }
-            Answer::Unavailable if response.head.status.is_redirection() => Self::without_answer(
+            Answer::Unavailable if response.head.status.is_redirection() => Self::new(
                 Answer::Unavailable,
-                format!("{says}, and a sink follows no redirect"),
+                format!("{summary}, and a sink follows no redirect"),
             ),
             answer @ (Answer::Failed | Answer::Unavailable) => {
                 let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
-                let asks = format!(
-                    "{says}, and asks for a pause of {} s",
+                let with_pause = format!(
+                    "{summary}, and asks for a pause of {} s",
                     retry_after.as_secs()
                 );
                 Self {
                     retry_after,
-                    ..Self::without_answer(answer, if retry_after.is_zero() { says } else { asks })
+                    ..Self::new(
+                        answer,
+                        if retry_after.is_zero() {
+                            summary
+                        } else {
+                            with_pause
+                        },
+                    )
                 }
             }
         }
@@ -149,7 +157,7 @@ impl Reply {
 fn refused_of(
     response: &Response,
     body: &[u8],
-    batch: &[Event],
+    batch: &[RenderedEvent],
 ) -> Result<BTreeMap<EntryId, String>, &'static str> {
     let is_coded = response
         .head
@@ -159,18 +167,19 @@ fn refused_of(
 
     // Some servers compress although the request asks them not to.
     let body = if is_coded && !body.is_empty() {
-        &compressed::gunzip_prefix(body, ANSWER_BYTES_MAX + 1)
+        &compressed::gunzip_prefix(body, RESPONSE_BYTES_MAX + 1)
             .map_err(|_no_gzip| "its Content-Encoding cannot be read")?
     } else {
         body
     };
-    if body.len() > ANSWER_BYTES_MAX {
+    if body.len() > RESPONSE_BYTES_MAX {
         return Err("it is longer than 4 MiB");
     }
+
     refused_in(body, batch)
 }
 
-fn joined(batch: &[Event]) -> String {
+fn join_events(batch: &[RenderedEvent]) -> String {
     batch
         .iter()
         .map(|event| event.json.get())
@@ -178,32 +187,38 @@ fn joined(batch: &[Event]) -> String {
         .join(",")
 }
 
-fn refused_in(body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
-    let of_batch = |Refusal { id, why }| {
+fn refused_in(
+    body: &[u8],
+    batch: &[RenderedEvent],
+) -> Result<BTreeMap<EntryId, String>, &'static str> {
+    let check_in_batch = |Refusal { id, why }| {
         let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.item.1 == *id));
         id.map(|id| (id, why))
             .ok_or("it refuses an id that is not in the batch")
     };
-    verdict::refused(body)?.into_iter().map(of_batch).collect()
+    verdict::refused(body)?
+        .into_iter()
+        .map(check_in_batch)
+        .collect()
 }
 
 struct Sender {
     service: Arc<SinkService>,
     name: String,
-    target: Target,
-    pace: BatchSizer,
+    target: PushTarget,
+    sizer: BatchSizer,
     suspects: Suspects<Item>,
 }
 
 impl SinkService {
-    /// Runs one sender for each push sink. A change of its target starts it again, without the
-    /// pause of earlier failures.
+    /// Runs one sender for each push sink. A change of the target restarts the sender, without the
+    /// backoff from earlier failures.
     pub(super) async fn keep_pushing(self: &Arc<Self>) {
-        let mut senders = BTreeMap::<String, Running>::new();
-        let mut moved = self.control.watch_index();
+        let mut senders = BTreeMap::<String, SenderTask>::new();
+        let mut control_changes = self.control.watch_index();
         loop {
             let state = self.control.state();
-            let wanted = state
+            let targets = state
                 .sections
                 .sinks
                 .by_name
@@ -211,34 +226,41 @@ impl SinkService {
                 .filter_map(|(name, sink)| {
                     Some((
                         name.clone(),
-                        Target::of(sink, state.sections.sink_authorizations.get(name))?,
+                        PushTarget::of(sink, state.sections.sink_authorizations.get(name))?,
                     ))
                 });
-            let mut wanted: BTreeMap<String, Target> = wanted.collect();
-            // On a restored copy the changes wait in their log. The app's consumers may call a
-            // server too.
+
+            let mut targets: BTreeMap<String, PushTarget> = targets.collect();
+
+            // On a restored copy the changes wait in their log. That includes those for the app,
+            // whose consumers may call a server too.
             if state.is_restored_copy() {
-                wanted.clear();
+                targets.clear();
             }
-            senders.retain(|name, Running(target, task)| {
-                wanted.get(name) == Some(target) && !task.is_finished()
+
+            senders.retain(|name, SenderTask(target, task)| {
+                targets.get(name) == Some(target) && !task.is_finished()
             });
             self.errors
                 .lock()
                 .retain(|name, _| senders.contains_key(name));
-            for (name, target) in wanted {
+
+            for (name, target) in targets {
                 senders.entry(name.clone()).or_insert_with(|| {
                     let sender = Sender {
                         service: Arc::clone(self),
                         name,
                         target: target.clone(),
-                        pace: BatchSizer::FULL,
+                        sizer: BatchSizer::FULL,
                         suspects: Suspects::default(),
                     };
-                    Running(target, worker::spawn("sink", sender.run()))
+                    SenderTask(target, worker::spawn("sink", sender.run()))
                 });
             }
-            let _or_a_sender_panicked = timeout(Duration::from_secs(10), moved.changed()).await;
+
+            // The timeout lets the loop restart a sender that has panicked.
+            let _changed_or_timed_out =
+                timeout(Duration::from_secs(10), control_changes.changed()).await;
         }
     }
 }
@@ -246,14 +268,15 @@ impl SinkService {
 impl Sender {
     async fn run(mut self) {
         let service = Arc::clone(&self.service);
-        let mut delivery = Delivery::<Event>::default();
-        let mut more = service.store.log_events().more();
+        let mut delivery = Delivery::<RenderedEvent>::default();
+        let mut new_entries = service.store.log_events().more();
         let mut unsaved = 0;
         loop {
             while SteadyTime::now().as_millis() < delivery.not_before_ms() {
                 sleep(SteadyTime::from_millis(delivery.not_before_ms()).remaining()).await;
             }
-            more.mark_unchanged();
+
+            new_entries.mark_unchanged();
             let is_halving = delivery.is_halving();
             let waiting = if is_halving {
                 Vec::new()
@@ -262,40 +285,45 @@ impl Sender {
             };
             let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting) else {
                 service.errors.lock().remove(&self.name);
-                let _or_time_to_look = timeout(LOOK_EVERY, more.changed()).await;
+                let _changed_or_timed_out = timeout(POLL_INTERVAL, new_entries.changed()).await;
                 sleep(LINGER).await;
                 continue;
             };
+
             let load = Load {
                 entries: batch.len(),
                 bytes: batch.iter().map(|event| event.bytes).sum(),
             };
             let is_full =
-                is_halving || load.entries >= self.limit() || load.bytes >= self.pace.bytes_max();
-            let alone = if let [only] = batch {
+                is_halving || load.entries >= self.limit() || load.bytes >= self.sizer.bytes_max();
+            let single_item = if let [only] = batch {
                 Some(only.item)
             } else {
                 None
             };
+
             let reply = self.send(batch, load).await;
             let ended = delivery.answered(reply.answer, SteadyTime::now().as_millis());
             delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
-            let suspect = alone.filter(|_| reply.answer == Answer::Failed);
-            suspect
-                .into_iter()
-                .for_each(|item| self.suspects.add(item, delivery.not_before_ms()));
-            self.note_error(&reply, suspect);
+            let suspect = if reply.answer == Answer::Failed {
+                single_item
+            } else {
+                None
+            };
+            if let Some(item) = suspect {
+                self.suspects.add(item, delivery.not_before_ms());
+            }
+
+            self.record_error(&reply, suspect);
             service.record(ended.iter().map(|(event, outcome)| {
-                let named = || reply.refused.get(&event.item.1).map(String::as_str);
-                (
-                    event.item,
-                    if *outcome == Outcome::Parked {
-                        Some(reply.why.as_str())
-                    } else {
-                        named()
-                    },
-                )
+                let reason = if *outcome == Outcome::Parked {
+                    Some(reply.why.as_str())
+                } else {
+                    reply.refused.get(&event.item.1).map(String::as_str)
+                };
+                (event.item, reason)
             }));
+
             unsaved += ended.len();
             if unsaved >= UNSAVED_MAX {
                 unsaved = 0;
@@ -310,41 +338,47 @@ impl Sender {
         if self.target.single {
             1
         } else {
-            self.pace.entries_max()
+            self.sizer.entries_max()
         }
     }
 
-    async fn waiting(&mut self) -> Vec<Event> {
+    async fn waiting(&mut self) -> Vec<RenderedEvent> {
         let service = &self.service;
         self.suspects
             .retain(|item| service.backlog.lock().is_waiting(*item));
+
         let mut found = Vec::new();
         if !self.suspects.is_due(SteadyTime::now().as_millis()) {
             found = service
                 .gather(
                     &self.name,
                     self.limit(),
-                    self.pace.bytes_max(),
+                    self.sizer.bytes_max(),
                     self.suspects.all(),
                 )
                 .await;
         }
+
         if found.is_empty()
             && let Some(suspect) = self.suspects.take()
         {
             found = service
-                .changes_of(&self.name, vec![suspect], self.pace.bytes_max())
+                .changes_of(&self.name, vec![suspect], self.sizer.bytes_max())
                 .await;
         }
+
         let state = service.control.state();
         let feeds = state
             .sink(&self.name)
             .map(|sink| feeds_of(&state, sink))
             .unwrap_or_default();
         let render = |(item, change): (Item, Change)| {
-            let bucket = &feeds.iter().find(|fed| fed.id == item.0)?.bucket;
+            let bucket = &feeds
+                .iter()
+                .find(|bucket_feed| bucket_feed.id == item.0)?
+                .bucket;
             let json = event::render(service.cluster.who.cluster, item.1, bucket, &change);
-            Some(Event {
+            Some(RenderedEvent {
                 item,
                 json,
                 bytes: change.bytes(),
@@ -353,38 +387,42 @@ impl Sender {
         found.into_iter().filter_map(render).collect()
     }
 
-    /// Posts a batch within its deadline, and sizes the next one by how that went.
-    async fn send(&mut self, batch: &[Event], load: Load) -> Reply {
+    /// Posts a batch within its deadline, and adapts the size of the next batch to the result.
+    async fn send(&mut self, batch: &[RenderedEvent], load: Load) -> DeliveryResult {
         let posting = if let Some(export) = export_of(&self.target.url) {
             Either::Left(self.pass_to_app(export, batch))
         } else {
             match self.connect().await {
                 Ok((endpoint, stream)) => Either::Right(self.post(endpoint, stream, batch)),
-                Err(why) => return Reply::without_answer(Answer::Unavailable, why),
+                Err(why) => return DeliveryResult::new(Answer::Unavailable, why),
             }
         };
-        let deadline = Duration::from_millis(self.pace.deadline_ms(load));
-        let began = time::mono();
+        let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
+        let started_at = time::mono();
         let posted = timeout(deadline, posting).await;
-        let late = |_elapsed| {
+        let on_timeout = |_elapsed| {
             Err(format!(
                 "the receiver did not answer in {} s",
                 deadline.as_secs()
             ))
         };
+
         let reply = posted
-            .unwrap_or_else(late)
-            .unwrap_or_else(|why| Reply::without_answer(Answer::Failed, why));
+            .unwrap_or_else(on_timeout)
+            .unwrap_or_else(|why| DeliveryResult::new(Answer::Failed, why));
         match reply.answer {
-            Answer::Taken => self.pace.succeeded(load, time::millis(began.elapsed())),
-            Answer::Failed => self.pace.failed(load, time::millis(began.elapsed())),
+            Answer::Taken => self
+                .sizer
+                .succeeded(load, time::millis(started_at.elapsed())),
+            Answer::Failed => self.sizer.failed(load, time::millis(started_at.elapsed())),
             Answer::Rejected | Answer::Unavailable => {}
         }
         reply
     }
 
-    /// The error stays while an event that has failed alone waits.
-    fn note_error(&self, reply: &Reply, suspect: Option<Item>) {
+    /// Records or clears the sink's error. The error stays while an event that failed in a batch of
+    /// its own is still waiting.
+    fn record_error(&self, reply: &DeliveryResult, suspect: Option<Item>) {
         let errors = &self.service.errors;
         if matches!(reply.answer, Answer::Failed | Answer::Unavailable) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
@@ -392,10 +430,10 @@ impl Sender {
                 &outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"),
                 1,
             );
-            let error = suspect.map_or_else(
-                || reply.says.clone(),
-                |(_, id)| format!("{} (event {id})", reply.says),
-            );
+            let error = match suspect {
+                Some((_, id)) => format!("{} (event {id})", reply.summary),
+                None => reply.summary.clone(),
+            };
             if errors
                 .lock()
                 .insert(self.name.clone(), error.clone())
@@ -419,25 +457,29 @@ impl Sender {
         Ok((endpoint, stream))
     }
 
-    async fn pass_to_app(&self, export: &str, batch: &[Event]) -> Result<Reply, String> {
+    async fn pass_to_app(
+        &self,
+        export: &str,
+        batch: &[RenderedEvent],
+    ) -> Result<DeliveryResult, String> {
         let job = Job {
             name: &self.name,
             export,
-            input: format!("[{}]", joined(batch)),
+            input: format!("[{}]", join_events(batch)),
             lease: None,
         };
-        let answer = match self.service.app.run_job(job).await {
+        let output = match self.service.app.run_job(job).await {
             Err(JobError::NotBegun(why)) => {
-                return Ok(Reply::without_answer(Answer::Unavailable, why.to_owned()));
+                return Ok(DeliveryResult::new(Answer::Unavailable, why.to_owned()));
             }
             Err(JobError::Failed(why) | JobError::Unknown(why)) => return Err(why.to_owned()),
-            Ok(answer) => answer,
+            Ok(output) => output,
         };
-        let refused = refused_in(answer.as_bytes(), batch)
-            .map_err(|flaw| format!("the app's result confirms nothing: {flaw}"))?;
-        Ok(Reply {
+        let refused = refused_in(output.as_bytes(), batch)
+            .map_err(|problem| format!("the app's result confirms nothing: {problem}"))?;
+        Ok(DeliveryResult {
             refused,
-            ..Reply::without_answer(Answer::Taken, String::new())
+            ..DeliveryResult::new(Answer::Taken, String::new())
         })
     }
 
@@ -445,15 +487,16 @@ impl Sender {
         &self,
         endpoint: Endpoint,
         stream: Box<dyn Stream>,
-        batch: &[Event],
-    ) -> Result<Reply, String> {
-        let events = joined(batch);
+        batch: &[RenderedEvent],
+    ) -> Result<DeliveryResult, String> {
+        let events = join_events(batch);
         let (content_type, body) = if self.target.single {
             ("application/cloudevents+json", events)
         } else {
             ("application/cloudevents-batch+json", format!("[{events}]"))
         };
-        // The same events get the same id, as the standard asks of a retry.
+
+        // The same events get the same id, as Standard Webhooks requires of a retry.
         let id = format!(
             "msg_{}",
             codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
@@ -476,16 +519,19 @@ impl Sender {
                 .iter()
                 .map(|it| ("authorization", it.reveal().to_owned())),
         );
+
         let mut response = endpoint
             .request(stream, Method::POST, &headers, Bytes::from(body))
             .await?;
-        let mut answer = Vec::new();
-        while answer.len() <= ANSWER_BYTES_MAX
-            && let Some(piece) = response.next_chunk().await?
+
+        let mut response_body = Vec::new();
+        while response_body.len() <= RESPONSE_BYTES_MAX
+            && let Some(chunk) = response.next_chunk().await?
         {
-            answer.extend_from_slice(&piece);
+            response_body.extend_from_slice(&chunk);
         }
-        Ok(Reply::of(&response, &answer, batch))
+
+        Ok(DeliveryResult::of(&response, &response_body, batch))
     }
 }
 

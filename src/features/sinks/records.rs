@@ -19,15 +19,15 @@ use ringfort_proto::kv::object::{Object, merge};
 
 use super::SinkService;
 
-/// Records that are read at a time.
-const AT_ONCE: usize = 32;
-/// Short, because a consumer's node is waiting for the batch.
-const READS_WITHIN: Duration = Duration::from_secs(1);
+/// The most records that are read concurrently.
+const CONCURRENCY_MAX: usize = 32;
+/// The timeout for the reads of one batch. It is short, because a consumer's node is waiting.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// A write that no live owner has after this time is lost, or was deleted and purged.
-const WRITE_ARRIVES_MS: u64 = 30_000;
+const WRITE_ARRIVAL_MS_MAX: u64 = 30_000;
 
 impl SinkService {
-    /// The map bucket that a log belongs to.
+    /// Returns the bucket that a log belongs to, if it is a map.
     fn map_of(&self, log: BucketId) -> Option<Bucket> {
         let view = self.control.view();
         let (id, _) = view.logs.iter().find(|(_, it)| it.id == log)?;
@@ -39,8 +39,8 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads twice. The first read puts these writes on a quorum. If two sinks read for concurrent
-    /// writes, the later of their second reads then sees both.
+    /// Reads a record twice. The first read puts `writes` on a quorum. If two sinks read for
+    /// concurrent writes, the later of their second reads then sees both.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -66,15 +66,16 @@ impl SinkService {
         (key, record)
     }
 
-    /// Leaves out the entries whose records cannot be read now, and all beyond `bytes_max`. They
-    /// keep waiting. The second list has those whose read failed.
+    /// Gives the entries of maps their current records. Entries whose records cannot be read now,
+    /// and all beyond `bytes_max`, are left out and keep waiting. The second list has those whose
+    /// read failed.
     pub(super) async fn with_records<T>(
         &self,
         entries: Vec<(T, EntryId, Change)>,
         bytes_max: usize,
     ) -> (Vec<(T, Change)>, Vec<T>) {
         let mut maps = BTreeMap::new();
-        let mut wanted = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
+        let mut to_read = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
         let mut keys = Vec::new();
         for (_, id, change) in &entries {
             let bucket = maps
@@ -89,27 +90,30 @@ impl SinkService {
             });
             match (
                 bucket.zip(key.clone()),
-                wanted
+                to_read
                     .iter_mut()
                     .find(|(_, known, _)| Some(known) == key.as_ref()),
             ) {
                 (_, Some((.., writes))) => writes.push(change.version.dot),
                 (Some((bucket, key)), None) => {
-                    wanted.push((bucket.clone(), key, vec![change.version.dot]))
+                    to_read.push((bucket.clone(), key, vec![change.version.dot]))
                 }
                 (None, None) => {}
             }
             keys.push(key);
         }
-        let reads: Vec<_> = wanted
+
+        let reads: Vec<_> = to_read
             .into_iter()
             .map(|(bucket, key, writes)| self.read_record(bucket, key, writes))
             .collect();
+
         let mut reads = pin!(
             stream::iter(reads)
-                .buffer_unordered(AT_ONCE)
-                .take_until(tokio::time::sleep(READS_WITHIN))
+                .buffer_unordered(CONCURRENCY_MAX)
+                .take_until(tokio::time::sleep(READ_TIMEOUT))
         );
+
         let mut records = BTreeMap::new();
         let mut bytes = 0;
         while bytes < 4 * bytes_max
@@ -118,13 +122,14 @@ impl SinkService {
             bytes += record.as_ref().map_or(0, Object::approx_size);
             records.insert(key, record);
         }
+
         let mut filled = Vec::with_capacity(entries.len());
         let mut bytes = 0;
         let mut unreadable = Vec::new();
         for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
             if let Some(key) = key {
                 let is_old =
-                    WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
+                    WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVAL_MS_MAX;
                 match records.get(&key) {
                     Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
                         change.version = map::version(record).unwrap_or(change.version);
@@ -136,12 +141,15 @@ impl SinkService {
                     Some(Some(_)) | None => continue,
                 }
             }
+
             if bytes >= bytes_max {
                 break;
             }
+
             bytes += change.bytes();
             filled.push((item, change));
         }
+
         (filled, unreadable)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::{AT_ONCE, SinkService};
+use super::{CONCURRENCY_MAX, SinkService};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
@@ -21,51 +21,54 @@ const PAGE_KEYS: usize = 2000;
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// The deletes of the keys that `bucket` has and `staging` lacks. Empty for a bucket without a
-    /// sink.
+    /// Returns a delete for each key that `bucket` has and `staging` lacks. The list is empty for a
+    /// bucket without a sink.
     pub async fn find_dropped_keys(
         &self,
         bucket: &str,
         staging: BucketId,
     ) -> Result<Vec<Change>, NodeError> {
         let view = self.control.view();
-        let present = view.defined(bucket)?;
+        let current = view.defined(bucket)?;
         let mut deletes = Vec::new();
         let mut bytes = 0;
         let now_ms = WallTime::now().as_millis();
 
-        let mut next = view.log_of(present.id).map(|_| Vec::new());
+        let mut next = view.log_of(current.id).map(|_| Vec::new());
         while let Some(after) = next.take() {
             let range = Range {
                 prefix: Vec::new(),
                 after,
                 way: Way::Forward,
             };
+
             let mut page = BTreeMap::new();
             let collect = |key: &[u8], object: &Object| {
                 page.extend(
-                    delete_of(key, object, present.definition.kind, now_ms)
+                    delete_of(key, object, current.definition.kind, now_ms)
                         .map(|it| (key.to_vec(), it)),
                 );
                 next = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
                 next.is_none()
             };
             self.keys
-                .visit_objects(present.id, range.clone(), PAGE_KEYS, collect)
+                .visit_objects(current.id, range.clone(), PAGE_KEYS, collect)
                 .await?;
 
-            let strike_off = |key: &[u8], object: &Object| {
+            let remove_restored = |key: &[u8], object: &Object| {
                 if object.live(now_ms).next().is_some() {
                     page.remove(key);
                 }
+
                 page.last_key_value()
                     .is_some_and(|(last, _)| key < last.as_slice())
             };
-            // A restored value replaces no sibling at the receiver, so there every old one needs
-            // its delete.
-            if present.definition.kind != Kind::Siblings {
+
+            // A restored value replaces no sibling at the receiver, so in a bucket with siblings
+            // every old value needs its delete.
+            if current.definition.kind != Kind::Siblings {
                 self.keys
-                    .visit_objects(staging, range, PAGE_KEYS, strike_off)
+                    .visit_objects(staging, range, PAGE_KEYS, remove_restored)
                     .await?;
             }
 
@@ -76,6 +79,7 @@ impl SinkService {
             if bytes > DELETES_BYTES_MAX {
                 return Err(NodeError::Unsuitable("they are too many".to_owned()));
             }
+
             deletes.extend(page.into_values());
         }
         Ok(deletes)
@@ -97,14 +101,14 @@ impl SinkService {
         let log = |change| self.keys.log_entry(view, bucket, change);
         stream::iter(changes)
             .map(log)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY_MAX)
             .try_collect()
             .await
     }
 }
 
-/// `None` if the key has no value. The version is just above the dropped one, so that any later
-/// write wins over it.
+/// Returns the delete of a key, or `None` if the key has no value. Its version is just above the
+/// dropped one, so that any later write wins over it.
 fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<Change> {
     object.live(logged_ms).next()?;
     let (Stamp(highest), dot) = object.top()?;
@@ -115,11 +119,14 @@ fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<
         content: Content::Tombstone,
     };
 
-    let replaces = object
-        .live(logged_ms)
-        .filter(|_| kind == Kind::Siblings)
-        .map(|it| (it.stamp, it.dot))
-        .collect();
+    let replaces = if kind == Kind::Siblings {
+        object
+            .live(logged_ms)
+            .map(|sibling| (sibling.stamp, sibling.dot))
+            .collect()
+    } else {
+        Vec::new()
+    };
     Some(Change {
         key: Blob(key.to_vec().into()),
         version,

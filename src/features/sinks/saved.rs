@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_proto::kv::key::IndexKey;
 use serde::{Deserialize, Serialize};
 
-use super::{AT_ONCE, Fed, SinkService, feeds_of};
+use super::{BucketFeed, CONCURRENCY_MAX, SinkService, feeds_of};
 use ringfort_base::time::WallTime;
 use ringfort_base::{codec, redact};
 use ringfort_kv::list::Range;
@@ -39,19 +39,20 @@ pub struct SavedChange {
 /// A walk over the log of one bucket of one sink.
 pub struct Undelivered {
     sink: String,
-    fed: Fed,
+    bucket_feed: BucketFeed,
     snapshot: Option<Arc<Snapshot>>,
     /// In a snapshot, the last key whose outbox is saved.
     outboxes_after: Vec<u8>,
-    /// The strong keys whose outboxes are still to be saved. None at the start.
+    /// The strong keys whose outboxes are still to be saved, or `None` before they are listed.
     outboxes: Option<Vec<IndexKey>>,
-    /// None at the end.
+    /// The key after which the walk of the log continues, or `None` once it has ended.
     after: Option<Vec<u8>>,
     /// The walk's current hour and its progress.
     progress: (Option<u64>, BTreeMap<Segment, Progress>),
 }
 
-/// Without their secrets. The link to a second site is not saved.
+/// Returns the definitions of all sinks without their secrets. The link to a second site is not
+/// saved.
 pub fn documents(state: &State) -> BTreeMap<String, Document> {
     let sinks = state
         .sections
@@ -75,9 +76,9 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
         .by_name
         .iter()
         .filter(|(name, _)| *name != SITE);
-    let walk = |sink: &String, fed| Undelivered {
+    let walk = |sink: &String, bucket_feed| Undelivered {
         sink: sink.clone(),
-        fed,
+        bucket_feed,
         snapshot: snapshot.cloned(),
         outboxes_after: Vec::new(),
         outboxes: None,
@@ -88,7 +89,7 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
         .flat_map(|(name, sink)| {
             feeds_of(state, sink)
                 .into_iter()
-                .map(move |fed| walk(name, fed))
+                .map(move |bucket_feed| walk(name, bucket_feed))
         })
         .collect()
 }
@@ -97,46 +98,51 @@ impl Undelivered {
     fn saved(&self, change: &Change) -> SavedChange {
         SavedChange {
             sink: self.sink.clone(),
-            bucket: self.fed.bucket.clone(),
+            bucket: self.bucket_feed.bucket.clone(),
             entry: codec::base64(&change.encode().0),
         }
     }
 }
 
 impl SinkService {
-    /// The next waiting and parked changes; none at the end. Copies are left out, because a
-    /// restored sink makes a new one. An error leaves the walk where it was.
+    /// Returns the next waiting and parked changes, or `None` at the end. Copies are left out,
+    /// because a restored sink makes a new copy. An error leaves the walk where it was.
     pub async fn undelivered(
         &self,
         walk: &mut Undelivered,
     ) -> Result<Option<Vec<SavedChange>>, NodeError> {
-        // Before the log, so that a version which moves there meanwhile is not missed.
+        // Save the outboxes before the log, so that a version which moves to the log meanwhile is
+        // not missed.
         if walk.outboxes.is_none() {
             if let Some(snapshot) = walk.snapshot.clone() {
-                return self.frozen_outboxes(walk, &snapshot).await.map(Some);
+                return self.snapshot_outboxes(walk, &snapshot).await.map(Some);
             }
-            walk.outboxes = Some(self.keys_with_outboxes(&walk.fed.bucket).await?);
+
+            walk.outboxes = Some(self.keys_with_outboxes(&walk.bucket_feed.bucket).await?);
         }
+
         if let Some(key) = walk.outboxes.as_ref().and_then(|keys| keys.last()).cloned() {
             let versions = self.keys.strong().outbox(&key).await?.into_iter();
             walk.outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions
-                    .map(|it| {
+                    .map(|version| {
                         walk.saved(&Change::of_strong(
                             key.user_key(),
-                            it,
+                            version,
                             WallTime::now().as_millis(),
                         ))
                     })
                     .collect(),
             ));
         }
+
         let Some(after) = walk.after.clone() else {
             return Ok(None);
         };
+
         let mut next = None;
-        let Fed { id: feed, log, .. } = &walk.fed;
+        let BucketFeed { id: feed, log, .. } = &walk.bucket_feed;
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
@@ -145,6 +151,7 @@ impl SinkService {
                 bytes += change.bytes();
                 page.push((id, change));
             }
+
             next =
                 (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
             next.is_none()
@@ -162,8 +169,10 @@ impl SinkService {
                 collect,
             )
             .await?;
+
         let mut saved = Vec::new();
-        let nothing = Progress::default();
+        let no_progress = Progress::default();
+
         for (id, change) in page
             .into_iter()
             .filter(|(_, change)| change.cause != Cause::Copy)
@@ -176,7 +185,8 @@ impl SinkService {
                         .await?,
                 );
             }
-            let progress = walk.progress.1.get(&id.segment).unwrap_or(&nothing);
+
+            let progress = walk.progress.1.get(&id.segment).unwrap_or(&no_progress);
             if !progress
                 .lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number]))
                 .is_empty()
@@ -184,23 +194,25 @@ impl SinkService {
                 saved.push(walk.saved(&change));
             }
         }
+
         walk.after = next;
         Ok(Some(saved))
     }
 
-    /// The next page of versions in outboxes. A snapshot has no list of those keys, so this scans
-    /// the bucket.
-    async fn frozen_outboxes(
+    /// Returns the next page of versions in outboxes. A snapshot has no list of those keys, so this
+    /// scans the bucket.
+    async fn snapshot_outboxes(
         &self,
         walk: &mut Undelivered,
         snapshot: &Arc<Snapshot>,
     ) -> Result<Vec<SavedChange>, NodeError> {
-        let bucket = snapshot.view.defined(&walk.fed.bucket)?;
+        let bucket = snapshot.view.defined(&walk.bucket_feed.bucket)?;
         let range = Range {
             prefix: Vec::new(),
             after: walk.outboxes_after.clone(),
             way: Way::Forward,
         };
+
         let mut saved = Vec::new();
         let mut bytes = 0;
         let mut last = Vec::new();
@@ -211,6 +223,7 @@ impl SinkService {
                 bytes += change.bytes();
                 saved.push(walk.saved(&change));
             }
+
             key.clone_into(&mut last);
             bytes < pace::BYTES_MAX
         };
@@ -227,8 +240,8 @@ impl SinkService {
         Ok(saved)
     }
 
-    /// A sink comes back paused: its secret is missing, and a restored copy must not start to call
-    /// servers by itself.
+    /// Restores a sink as paused, because its secret is missing and a restored copy must not start
+    /// to call servers by itself.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -253,14 +266,14 @@ impl SinkService {
         &self,
         caller: &Caller,
         name: &str,
-        more: &[String],
+        added_buckets: &[String],
     ) -> Result<(), NodeError> {
         let sink = self.control.state().sink(name)?.clone();
         let buckets = sink
             .feeds
             .keys()
-            .filter(|bucket| !more.contains(bucket))
-            .chain(more)
+            .filter(|bucket| !added_buckets.contains(bucket))
+            .chain(added_buckets)
             .cloned()
             .collect();
         let command = SinkCommand::Put {
@@ -284,23 +297,23 @@ impl SinkService {
                            bucket,
                            entry,
                        }| async move {
-            let unfit = || {
+            let unreadable = || {
                 NodeError::Unsuitable(format!(
                     "an undelivered change of sink `{sink}` cannot be read"
                 ))
             };
             let change = codec::from_base64(&entry)
                 .and_then(|bytes| Change::decode(&bytes))
-                .ok_or_else(unfit)?;
+                .ok_or_else(unreadable)?;
             let feed = view
                 .state
                 .sink(&sink)?
                 .feeds
                 .get(&bucket)
-                .ok_or_else(unfit)?
+                .ok_or_else(unreadable)?
                 .id;
             let id = view.defined(&bucket)?.id;
-            let (log, _) = view.log_of(id).ok_or_else(unfit)?;
+            let (log, _) = view.log_of(id).ok_or_else(unreadable)?;
             self.keys
                 .log_for(
                     (log, Addressees::Only(feed)),
@@ -314,7 +327,7 @@ impl SinkService {
         };
         stream::iter(changes)
             .map(restore)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY_MAX)
             .try_collect()
             .await
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::{AT_ONCE, SinkService};
+use super::{CONCURRENCY_MAX, SinkService};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::OVERLAY_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
@@ -22,25 +22,27 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(100);
-/// What a sender delivered in this time is sent again if it dies.
+/// The interval between saves of progress. If a sender dies, what it delivered since the last save
+/// is sent again.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Ticks between two scans of the whole backlog.
-const LOOK_EVERY: u64 = 10;
-/// Segments that one round reads or saves.
+/// The number of ticks between two counts of the whole backlog.
+const RECOUNT_EVERY_TICKS: u64 = 10;
+/// The most segments that one round reads or saves.
 const ROUND_SEGMENTS: usize = 2048;
-/// Entries that are removed between two syncs.
-const REMOVALS_AT_ONCE: usize = 2048;
+/// The number of entries that are removed between two syncs.
+const REMOVALS_PER_SYNC: usize = 2048;
 /// The logs' share of the disk, unless `log_bytes_max` is set.
 const DISK_PERCENT: u64 = 30;
 /// From this share of the limit on, delivered entries are not kept.
-const SHORT_PERCENT: u64 = 80;
+const NEARLY_FULL_PERCENT: u64 = 80;
 /// The shortest time between two scans of the logs.
 const RESCAN_AFTER: Duration = Duration::from_secs(5);
 
 impl SinkService {
-    /// Works while the cluster has a sink, until the node stops.
+    /// Runs the background work of sinks whenever the cluster has one, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let started = SteadyTime::now();
+
         loop {
             let work = async {
                 self.until_sinks(true).await;
@@ -49,7 +51,7 @@ impl SinkService {
                 tokio::select! {
                     () = self.until_sinks(false) => {}
                     _never = async {
-                        let outboxes = async { tokio::join!(self.outboxes.keep_looking(), self.outboxes.keep_finishing()) };
+                        let outboxes = async { tokio::join!(self.outboxes.keep_scanning(), self.outboxes.keep_logging_leftovers()) };
                         let disk = async { tokio::join!(self.keep_swept(), self.rescan_after_repairs(repairs)) };
                         tokio::join!(self.keep_arranged(started), self.keep_saved(), disk, self.keep_pushing(), self.keep_copying(), outboxes)
                     } => {}
@@ -59,6 +61,7 @@ impl SinkService {
                 () = work => {}
                 () = self.stopping.begun() => return drop(timeout(SAVE_EVERY, self.save()).await),
             }
+
             self.is_loaded.store(false, Ordering::Release);
             self.store.log_events().switch(false);
             self.keys.set_full_logs(BTreeSet::new());
@@ -67,24 +70,29 @@ impl SinkService {
     }
 
     async fn until_sinks(&self, exist: bool) {
-        let mut moved = self.control.watch_index();
-        while self.control.view().logs.is_empty() == exist && moved.changed().await.is_ok() {}
+        let mut control_changes = self.control.watch_index();
+        while self.control.view().logs.is_empty() == exist
+            && control_changes.changed().await.is_ok()
+        {}
     }
 
-    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event.
+    /// Loads the backlog from the disk. Entries that become durable meanwhile arrive as log events.
     async fn load(self: &Arc<Self>, started: SteadyTime) {
         self.store.log_events().switch(true);
+
         loop {
-            let this = Arc::clone(self);
-            match worker::block("reading the change logs", move || this.scan()).await {
+            let service = Arc::clone(self);
+            match worker::block("reading the change logs", move || service.scan()).await {
                 Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
                 }
             }
+
             drop(self.backlog());
             sleep(RESCAN_AFTER).await;
         }
+
         self.arrange(started);
         self.is_loaded.store(true, Ordering::Release);
     }
@@ -99,8 +107,8 @@ impl SinkService {
                 continue;
             }
 
-            let this = Arc::clone(self);
-            match worker::block("reading the change logs", move || this.scan()).await {
+            let service = Arc::clone(self);
+            match worker::block("reading the change logs", move || service.scan()).await {
                 Ok(()) => seen = repairs,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read after their repair")
@@ -118,6 +126,7 @@ impl SinkService {
             .values()
             .map(|log| log.id)
             .collect();
+
         for (partition, log) in
             PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)))
         {
@@ -131,6 +140,7 @@ impl SinkService {
                             object.encode(key).len() as u64 + key.as_bytes().len() as u64,
                         );
                     }
+
                     if self.stopping.has_begun() {
                         ControlFlow::Break(())
                     } else {
@@ -149,37 +159,44 @@ impl SinkService {
         Ok(())
     }
 
-    /// Tells the backlog which partitions this node leads: those of which it is the first live
+    /// Updates which partitions this node leads in the backlog: those of which it is the first live
     /// owner.
     fn arrange(&self, started: SteadyTime) {
         let view = self.control.view();
         let up = self.members_up();
-        let me = self.cluster.who.node;
+        let own_id = self.cluster.who.node;
         let now = SteadyTime::now();
         let mut backlog = self.backlog();
         let mut leads = BTreeMap::new();
-        for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
+        for log in view.logs.values() {
+            if !self.cluster.is_serving() {
+                continue;
+            }
+
             let Some(known) = view.bucket(log.id) else {
                 continue;
             };
-            // A new log has had no other sender. But a node that has just started does not know yet
-            // which nodes are up.
-            let from = if backlog.knows(log.id) { now } else { started }
+
+            // The takeover delay of a new log counts from this node's start: the log has had no
+            // other sender, but a node that has just started does not know yet which nodes are up.
+            let lead_from = if backlog.knows(log.id) { now } else { started }
                 + Duration::from_millis(TAKEOVER_MS);
+
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
-                if self.cluster.by_fitness(owners.iter().copied()).first() == Some(&me) {
+                if self.cluster.by_fitness(owners.iter().copied()).first() == Some(&own_id) {
                     leads.insert(
                         (log.id, partition),
                         if owners.len() == 1 {
                             0
                         } else {
-                            from.as_millis()
+                            lead_from.as_millis()
                         },
                     );
                 }
             }
         }
+
         backlog.arrange(
             view.logs
                 .values()
@@ -193,28 +210,29 @@ impl SinkService {
     }
 
     async fn keep_arranged(&self, started: SteadyTime) {
-        let mut moved = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         let mut peer_status = self.cluster.peer_status_changes();
-        let mut basis = None;
+        let mut last_inputs = None;
         loop {
             let up: Vec<_> = self
                 .members_up()
                 .into_iter()
                 .map(|node| (node, self.cluster.is_fit(node)))
                 .collect();
-            let now = (
+            let inputs = (
                 self.control.view().index,
                 up,
                 self.cluster.serving(),
                 self.cluster.is_serving(),
             );
-            if basis.as_ref() != Some(&now) {
+            if last_inputs.as_ref() != Some(&inputs) {
                 self.arrange(started);
-                basis = Some(now);
+                last_inputs = Some(inputs);
             }
+
             self.limit_logs();
             tokio::select! {
-                Ok(()) = moved.changed() => {}
+                Ok(()) = control_changes.changed() => {}
                 Ok(()) = peer_status.changed() => {}
                 () = sleep(TICK) => {}
             }
@@ -222,17 +240,20 @@ impl SinkService {
     }
 
     pub(super) fn bytes_max(&self) -> u64 {
-        let of_disk = || {
+        let disk_share = || {
             self.disk
                 .health()
                 .space
                 .map_or(u64::MAX, |space| space.total / 100 * DISK_PERCENT)
         };
-        self.settings.borrow().log_bytes_max.unwrap_or_else(of_disk)
+        self.settings
+            .borrow()
+            .log_bytes_max
+            .unwrap_or_else(disk_share)
     }
 
-    /// At the limit, only the logs with more than an even share refuse writes: one dead receiver
-    /// must not stop all buckets.
+    /// Returns the logs that refuse writes. At the limit, only those with at least an even share
+    /// do, so that one dead receiver does not stop all buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let max = self.bytes_max();
         let bytes = self.backlog().bytes().clone();
@@ -253,8 +274,9 @@ impl SinkService {
     }
 
     /// Reads the progress that has changed on this node's disk.
-    pub(super) fn learn_changes(&self) {
+    pub(super) fn read_changed_progress(&self) {
         let changed = self.backlog().take_changed();
+
         for segment in changed {
             match self.store.read(&segment.index_key()) {
                 Ok(stored) => self
@@ -269,7 +291,7 @@ impl SinkService {
     }
 
     /// Reads by quorum the progress of segments that this node has begun to lead.
-    pub(super) async fn read_new(&self) {
+    pub(super) async fn read_new_progress(&self) {
         let unread: Vec<Segment> = self
             .backlog()
             .unread(SteadyTime::now().as_millis())
@@ -279,6 +301,7 @@ impl SinkService {
             let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else {
                 return false;
             };
+
             let written_ms = object
                 .as_ref()
                 .and_then(|object| object.top())
@@ -290,7 +313,7 @@ impl SinkService {
         };
         stream::iter(unread)
             .map(read)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY_MAX)
             .all(std::future::ready)
             .await;
     }
@@ -303,7 +326,7 @@ impl SinkService {
             .backlog()
             .unsaved()
             .take(ROUND_SEGMENTS)
-            .map(|(it, known)| (it, known.clone()))
+            .map(|(segment, progress)| (segment, progress.clone()))
             .collect();
         self.save_all(unsaved).await
     }
@@ -313,27 +336,35 @@ impl SinkService {
             let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else {
                 return false;
             };
+
             progress.merge(&Progress::of(stored.as_deref()));
             let replaced = stored
                 .map(|object| object.context.clone())
                 .unwrap_or_default();
-            let saved = self.keys.save_progress(segment, &progress, replaced).await;
-            saved
-                .map(|()| self.backlog.lock().saved(segment, &progress))
-                .is_ok()
+            if self
+                .keys
+                .save_progress(segment, &progress, replaced)
+                .await
+                .is_err()
+            {
+                return false;
+            }
+
+            self.backlog.lock().saved(segment, &progress);
+            true
         };
         stream::iter(unsaved)
             .map(save)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY_MAX)
             .all(std::future::ready)
             .await
     }
 
     async fn keep_saved(&self) {
         loop {
-            self.read_new().await;
-            // Each save writes to all partitions that had changes, and a busy sender has just made
-            // one.
+            self.read_new_progress().await;
+            // Skip the save if a busy sender has just made one, because each save writes to all
+            // partitions that had changes.
             if SteadyTime::now() >= *self.saving.lock().await + SAVE_EVERY {
                 self.save().await;
             }
@@ -343,44 +374,49 @@ impl SinkService {
 
     async fn keep_swept(self: &Arc<Self>) {
         for tick in 0..=u64::MAX {
-            let this = Arc::clone(self);
-            let looks = tick.is_multiple_of(LOOK_EVERY);
+            let service = Arc::clone(self);
+            let is_recount_due = tick.is_multiple_of(RECOUNT_EVERY_TICKS);
             let swept = worker::block("freeing the change logs", move || {
-                if looks {
-                    this.learn_changes();
-                    let is_short = this.backlog().bytes().values().sum::<u64>()
-                        >= this.bytes_max() / 100 * SHORT_PERCENT;
-                    this.backlog().retire(
+                if is_recount_due {
+                    service.read_changed_progress();
+                    let is_nearly_full = service.backlog().bytes().values().sum::<u64>()
+                        >= service.bytes_max() / 100 * NEARLY_FULL_PERCENT;
+                    service.backlog().retire(
                         WallTime::now().as_millis(),
-                        is_short || this.disk.check_space().is_err(),
+                        is_nearly_full || service.disk.check_space().is_err(),
                     );
-                    *this.status.lock() = this.count_backlog();
+                    *service.status.lock() = service.count_backlog();
                 }
-                this.remove_done()
+
+                service.remove_done()
             });
             if let Err(error) = swept.await {
                 tracing::debug!(%error, "delivered entries cannot be removed now");
             }
+
             sleep(TICK).await;
         }
     }
 
-    /// Removes entries for about one tick, so at most half of the time. Blocks.
+    /// Removes finished entries for about one tick, so that removals take at most half of the time.
+    /// This function blocks.
     fn remove_done(&self) -> Result<(), NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         let mut queued = 0;
-        while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
+        while started_at.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
             let Some((segment, done)) = self.backlog().take_done() else {
                 break;
             };
+
             // A removal may still fail. The next scan then finds what is left.
             self.backlog.lock().recheck_segment(segment);
+
             for number in done.iter() {
                 let pending = self
                     .store
                     .remove_entry(&EntryId { segment, number }.index_key())?;
                 queued += 1;
-                if queued % REMOVALS_AT_ONCE == 0 {
+                if queued % REMOVALS_PER_SYNC == 0 {
                     pending.durable_blocking()?;
                 }
             }

@@ -1,5 +1,5 @@
-//! Reads which events a receiver refuses in a 2xx answer. Most receivers send nothing or some `OK`.
-//! But an answer that may name refused events and cannot be read confirms nothing.
+//! Reads which events a receiver refuses in a 2xx response. Most receivers send nothing or some
+//! `OK`. But a response that may name refused events and cannot be parsed confirms nothing.
 
 use std::collections::BTreeMap;
 
@@ -12,39 +12,44 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 type Fields<'b> = BTreeMap<String, &'b RawValue>;
 
-/// The error never quotes the response.
+/// Returns the events that a response refuses. The error never quotes the response.
 pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     let body = body
         .strip_prefix(BYTE_ORDER_MARK)
         .unwrap_or(body)
         .trim_ascii();
-    // A framework may encode an answer that its handler has encoded already.
+
+    // A framework may encode a response that its handler has already encoded.
     let inner = serde_json::from_slice::<String>(body).ok();
     let body = inner.as_ref().map_or(body, |text| text.trim().as_bytes());
-    // Workflow tools wrap an answer in a list.
+
+    // Workflow tools wrap a response in a list.
     let objects = serde_json::from_slice::<Fields<'_>>(body)
         .map(|one| vec![one])
         .or_else(|_| serde_json::from_slice(body));
     if let Ok(objects) = objects {
-        let named = objects
+        let refused_fields = objects
             .iter()
             .flatten()
             .filter(|(name, _)| name.eq_ignore_ascii_case(FIELD));
-        let lists: Option<Vec<_>> = named.map(|(_, list)| listed(list)).collect();
+        let lists: Option<Vec<_>> = refused_fields
+            .map(|(_, list)| parse_refusals(list))
+            .collect();
         return lists
             .map(|all| all.concat())
             .ok_or("its `refused` is no list of objects with an `id`");
     }
-    // Without the zero bytes, the word shows also in UTF-16.
-    let letters: Vec<u8> = body
+
+    // Dropping the zero bytes finds the field's name in UTF-16 too.
+    let lowercase: Vec<u8> = body
         .iter()
         .filter(|byte| **byte != 0)
         .map(u8::to_ascii_lowercase)
         .collect();
-    let may_refuse = letters.contains(&b'{')
-        && letters
+    let may_refuse = lowercase.contains(&b'{')
+        && lowercase
             .windows(FIELD.len())
-            .any(|word| word == FIELD.as_bytes());
+            .any(|window| window == FIELD.as_bytes());
     match serde_json::from_slice::<&RawValue>(body) {
         Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => {
             Err("it is broken JSON")
@@ -53,12 +58,13 @@ pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     }
 }
 
-/// A list member may be a bare id.
-fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
+/// Parses the value of `refused`. A member of the list may be a bare id.
+fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
     if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {
         return Some(Vec::new());
     }
-    let one = |member: &RawValue| match serde_json::from_str(member.get()) {
+
+    let parse_member = |member: &RawValue| match serde_json::from_str(member.get()) {
         Ok(id) => Some(Refusal {
             id,
             why: String::new(),
@@ -68,7 +74,7 @@ fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
     serde_json::from_str::<Vec<&RawValue>>(list.get())
         .ok()?
         .into_iter()
-        .map(one)
+        .map(parse_member)
         .collect()
 }
 
@@ -140,7 +146,7 @@ mod tests {
             r#"{'refused': ['a']}"#,
             r#"Warning: x {"refused":["a"]}"#,
         ];
-        let unfit = [
+        let malformed = [
             r#"{"refused":3}"#,
             r#"{"refused":[7]}"#,
             r#"{"refused":[{"why":"no"}]}"#,
@@ -148,7 +154,7 @@ mod tests {
         ];
         for body in broken
             .into_iter()
-            .chain(unfit)
+            .chain(malformed)
             .map(str::as_bytes)
             .chain([utf16.as_slice()])
         {

@@ -12,12 +12,12 @@ use ringfort_proto::change_log::sink::Document;
 #[schemars(rename = "Sink")]
 pub struct SinkView {
     pub name: String,
-    /// Without the secret.
+    /// The sink's definition, without the secret.
     pub definition: Document,
     pub has_secret: bool,
     #[serde(default)]
     pub has_authorization: bool,
-    /// Only in the answer to the request that created it.
+    /// The signing secret. It appears only in the response to the request that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// `paused`, `failing`, `copying`, `sending` or `idle`.
@@ -33,14 +33,15 @@ pub struct SinkView {
     pub oldest: Option<String>,
     /// Why a machine's last request failed. It never quotes the receiver.
     pub last_error: Option<String>,
-    /// What the logs of all sinks take on the machine that has the least room left, and its limit.
+    /// The bytes that the logs of all sinks take on the machine with the least room left.
+    /// `log_bytes_max` is that machine's limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
     /// Hours until that log is full, if nothing is delivered. Null while no change has waited for
     /// ten seconds.
     pub hours_left: Option<u64>,
-    /// Machines that did not answer, or disagree about which are up. A part of the backlog may then
-    /// be missing.
+    /// Machines that did not respond, or that disagree about which machines are up. A part of the
+    /// backlog may then be missing.
     pub silent: Vec<String>,
 }
 
@@ -55,9 +56,9 @@ pub struct Defined {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkBatch")]
 pub struct BatchView {
-    /// Null without events.
+    /// The name with which to confirm the batch. Null if there are no events.
     pub batch: Option<String>,
-    /// Each is one line of JSON.
+    /// The events, each as one line of JSON.
     #[schemars(with = "Vec<Event>")]
     pub events: Vec<Box<RawValue>>,
 }
@@ -72,7 +73,7 @@ pub struct Refusal {
     pub why: String,
 }
 
-/// A reason may be any JSON.
+/// Deserializes a reason, which may be any JSON value, as text.
 fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     let json = Option::<Box<RawValue>>::deserialize(from)?;
     Ok(json
@@ -112,14 +113,14 @@ pub struct ParkedView {
     pub bucket: String,
     /// The event's `subject`.
     pub key: String,
-    /// What the receiver said. Empty for an event that waits.
+    /// The reason that the receiver gave. Empty for a waiting event.
     pub why: String,
-    /// Null if the value is larger than 16 KiB.
+    /// The event, or null if its value is larger than 16 KiB.
     #[schemars(with = "Option<Event>")]
     pub event: Option<Box<RawValue>>,
 }
 
-/// How many events an order concerned.
+/// How many events a resend, retry, drop or park affected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkAffected")]
 pub struct Affected {

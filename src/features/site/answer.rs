@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::transfer::Packed;
+use super::transfer::PackedParcel;
 use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
@@ -19,7 +19,7 @@ use ringfort_runtime::error::NodeError;
 
 const LEASE_MS_MAX: u64 = 3_600_000;
 
-/// What a secret grants access to.
+/// The invite or link to which a secret grants access.
 enum Admitted {
     Invited(Invite),
     Linked(Link),
@@ -52,7 +52,8 @@ impl SiteService {
         self.admitted(secret).is_some()
     }
 
-    pub async fn answer(
+    /// Decodes and handles one call of the other site, and returns the encoded reply.
+    pub async fn handle_request(
         &self,
         secret: &str,
         from: Option<IpAddr>,
@@ -68,12 +69,13 @@ impl SiteService {
         } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
         self.control.state().check_other_site(cluster)?;
         let level = level.min(self.level());
+
         let reply = match (admitted, call) {
             (
                 Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }),
                 Call::Offer,
             ) => Reply::Offer {
-                stock: self.stock(&terms)?,
+                stock: self.offered_buckets(&terms)?,
                 terms,
             },
             (
@@ -88,7 +90,7 @@ impl SiteService {
                     is_new,
                 },
             ) => {
-                let link = self.answering(cluster, invite.terms, hash);
+                let link = self.answering_link(cluster, invite.terms, hash);
                 self.accept(link, theirs, Some(invite.hash), is_new, from)
                     .await?
             }
@@ -97,12 +99,12 @@ impl SiteService {
             (Admitted::Linked(link), Call::Accept { theirs, is_new, .. }) => {
                 self.accept(link, theirs, None, is_new, from).await?
             }
-            (Admitted::Linked(link), call) => self.answer_linked(&link, level, call).await?,
+            (Admitted::Linked(link), call) => self.handle_linked_call(&link, level, call).await?,
         };
         Ok(self.frame(level, reply).encode())
     }
 
-    fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
+    fn answering_link(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
         Link {
             other,
             terms,
@@ -126,6 +128,7 @@ impl SiteService {
                 return Err(forbidden("the link has ended"));
             }
         }
+
         let caller = Caller {
             name: "second site".into(),
             via: Via::Token,
@@ -143,7 +146,7 @@ impl SiteService {
             .map(|_| Reply::Done)
     }
 
-    async fn answer_linked(
+    async fn handle_linked_call(
         &self,
         link: &Link,
         level: Level,
@@ -154,21 +157,22 @@ impl SiteService {
         Ok(match call {
             Call::Beat(mut theirs) => {
                 let error = theirs.error.take();
-                self.spread(News::Contact {
+                self.broadcast(News::Contact {
                     theirs: Some(theirs),
                     error,
                 });
                 Reply::Beat {
                     report: self.report(terms).await,
                     wall_ms: self.cluster.stamp_ms(),
-                    wish: self.open_wish(),
+                    wish: self.pending_comparison(),
                 }
             }
             Call::Deliver(delivery) if direction.receives() => {
                 let again = match delivery {
-                    Some((floors, parcel)) => {
-                        self.unpack(terms, &floors, parcel).await.for_the_sender()?
-                    }
+                    Some((floors, parcel)) => self
+                        .unpack(terms, &floors, parcel)
+                        .await
+                        .into_keys_to_resend()?,
                     None => Vec::new(),
                 };
                 Reply::Delivered {
@@ -188,13 +192,15 @@ impl SiteService {
                 self.fetch(terms, level, done, lease_ms, BatchSizer::of(entries_max))
                     .await?
             }
-            Call::Read(wanted) if direction.sends() => {
-                let Packed {
+            Call::Read(keys) if direction.sends() => {
+                let PackedParcel {
                     parcel,
                     rest,
                     stuck,
-                } = self.pack(terms, level, wanted, BatchSizer::FULL).await;
-                // The caller asks for them again, and withholds them when nothing else is left.
+                } = self.pack(terms, level, keys, BatchSizer::FULL).await;
+
+                // The caller requests the stuck keys again, and withholds them when nothing else is
+                // left.
                 let rest = [rest, stuck.keys].concat();
                 match stuck.error {
                     Some(error) if parcel.objects.is_empty() => return Err(error),
@@ -214,12 +220,13 @@ impl SiteService {
                 until,
                 sum,
                 now_ms,
-            } if terms.buckets.contains(&bucket) => Reply::Page(
-                Some(self.page(&bucket, &after, until, now_ms).await?)
-                    .filter(|page| page.sum() != sum),
-            ),
+            } if terms.buckets.contains(&bucket) => {
+                let page = self.page(&bucket, &after, until, now_ms).await?;
+                let differs = page.sum() != sum;
+                Reply::Page(differs.then_some(page))
+            }
             Call::Grant(granted) => {
-                self.spread(News::Granted(granted));
+                self.broadcast(News::Granted(granted));
                 Reply::Done
             }
             Call::Offer
@@ -245,24 +252,25 @@ impl SiteService {
         level: Level,
         done: Option<String>,
         lease_ms: u64,
-        pace: BatchSizer,
+        sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
         if let Some(batch) = done {
             self.confirm(&batch).await?;
         }
+
         let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
-        let Some(batch) = self.next_batch(lease, pace).await? else {
+        let Some(batch) = self.next_batch(lease, sizer).await? else {
             return Ok(Reply::Parcel {
                 batch: None,
                 parcel: Parcel::default(),
                 rest: Vec::new(),
             });
         };
-        let Packed {
+        let PackedParcel {
             parcel,
             rest,
             stuck,
-        } = self.pack(terms, level, batch.keys, pace).await;
+        } = self.pack(terms, level, batch.keys, sizer).await;
         self.withhold(&batch.name, &stuck.keys).await?;
         Ok(Reply::Parcel {
             batch: Some(batch.name),

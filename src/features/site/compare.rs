@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::driver::BEAT;
-use super::line::Line;
+use super::driver::REPORT_INTERVAL;
+use super::line::SiteConnection;
 use super::view::{BucketComparison, Comparison, Difference};
 use super::{SiteService, failed, unexpected};
 use ringfort_base::checksum;
@@ -22,14 +22,14 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// Keys in a page, deleted ones included.
+/// The number of keys in a page, including deleted ones.
 const PAGE_KEYS: usize = 2 * ROWS_MAX;
 
 fn view(compared: Compared) -> BucketComparison {
-    let difference = |(Blob(key), here, there): (Blob, bool, bool)| Difference {
+    let difference = |(Blob(key), is_local, is_remote): (Blob, bool, bool)| Difference {
         key: String::from_utf8(key.to_vec())
             .unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
-        how: match (here, there) {
+        how: match (is_local, is_remote) {
             (true, true) => "other version",
             (true, false) => "only here",
             (false, _) => "only there",
@@ -56,15 +56,15 @@ impl SiteService {
     /// Reads all keys of the linked buckets on both sites. Changes that are under way show as
     /// differences.
     pub async fn compare(&self, caller: &Caller) -> Result<Comparison, NodeError> {
-        let _place = self.permits.long_job()?;
+        let _permit = self.permits.long_job()?;
         self.control.catch_up_if_possible().await;
         let link = self.current_link()?;
         let all = match link.dial() {
             Some(dial) => {
-                self.compare_over(&mut Line::new(self, link.other, dial), &link)
+                self.compare_over(&mut SiteConnection::new(self, link.other, dial), &link)
                     .await?
             }
-            None => self.wish_comparison().await?,
+            None => self.request_comparison().await?,
         };
         self.control.recheck_access(caller)?;
         Ok(Comparison {
@@ -73,32 +73,37 @@ impl SiteService {
         })
     }
 
-    /// This site cannot call, so it leaves a request (a `Wish`) for the other site's next call.
-    async fn wish_comparison(&self) -> Result<Vec<Compared>, NodeError> {
-        let wish = draw();
-        let began = time::mono();
+    /// Waits for a comparison by the other site. This site cannot call, so it leaves a request that
+    /// the reply to the other site's next report carries.
+    async fn request_comparison(&self) -> Result<Vec<Compared>, NodeError> {
+        let request_id = draw();
+        let started_at = time::mono();
+
         loop {
-            if let Some(result) = self.take_granted(wish) {
+            if let Some(result) = self.comparison_result(request_id) {
                 let all =
                     result.map_err(|why| failed(format!("the calling site reports: {why}")))?;
                 return Ok(all.into_iter().map(Compared::reversed).collect());
             }
+
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
-            if began.elapsed() > OPERATION_BUDGET && self.is_silent() {
+
+            if started_at.elapsed() > OPERATION_BUDGET && self.is_silent() {
                 return Err(failed(
                     "the other site does not call, so the sites cannot be compared now",
                 ));
             }
-            self.spread(News::Wish(wish));
-            tokio::time::sleep(BEAT / 4).await;
+
+            self.broadcast(News::Wish(request_id));
+            tokio::time::sleep(REPORT_INTERVAL / 4).await;
         }
     }
 
     pub(super) async fn compare_over(
         &self,
-        line: &mut Line<'_>,
+        line: &mut SiteConnection<'_>,
         link: &Link,
     ) -> Result<Vec<Compared>, NodeError> {
         let mut all = Vec::new();
@@ -107,12 +112,13 @@ impl SiteService {
                 bucket: bucket.clone(),
                 ..Compared::default()
             };
+
             let mut next = Some(Blob::default());
             while let Some(after) = next {
                 let now_ms = self.cluster.time_ms();
-                let mine = self.page(bucket, &after, None, now_ms).await?;
-                let until = mine.until.clone();
-                let sum = mine.sum();
+                let local_page = self.page(bucket, &after, None, now_ms).await?;
+                let until = local_page.until.clone();
+                let sum = local_page.sum();
                 let call = Call::Compare {
                     bucket: bucket.clone(),
                     after: after.clone(),
@@ -120,22 +126,30 @@ impl SiteService {
                     sum,
                     now_ms,
                 };
-                let Reply::Page(theirs) = line.call(call).await? else {
+                let Reply::Page(remote_page) = line.call(call).await? else {
                     return Err(unexpected());
                 };
-                let theirs = theirs.as_ref().unwrap_or(&mine);
-                if theirs.until.as_ref().is_some_and(|until| *until <= after) {
+
+                let remote_page = remote_page.as_ref().unwrap_or(&local_page);
+                if remote_page
+                    .until
+                    .as_ref()
+                    .is_some_and(|until| *until <= after)
+                {
                     return Err(unexpected());
                 }
-                compared.add(&mine, theirs);
-                next = theirs.until.clone();
+
+                compared.add(&local_page, remote_page);
+                next = remote_page.until.clone();
             }
+
             all.push(compared);
         }
         Ok(all)
     }
 
-    /// The keys after `after`. The page ends at `until`, or earlier if it is full.
+    /// Returns the keys after `after` with their fingerprints. The page ends at `until`, or earlier
+    /// if it is full.
     pub(super) async fn page(
         &self,
         bucket: &str,
@@ -144,17 +158,19 @@ impl SiteService {
         wall_ms: u64,
     ) -> Result<Page, NodeError> {
         let id = self.control.view().named(bucket)?.id;
-        let turn = Arc::new(self.permits.wait_for_list_permit().await?);
+        let permit = Arc::new(self.permits.wait_for_list_permit().await?);
         let range = Range {
             prefix: Vec::new(),
             after: after.0.to_vec(),
             way: Way::Forward,
         };
-        let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, turn);
+
+        let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, permit);
         let mut page = Page {
             rows: Vec::new(),
             until,
         };
+
         let mut seen = 0;
         while seen < PAGE_KEYS {
             match walk.ready() {
@@ -166,14 +182,17 @@ impl SiteService {
                 {
                     seen += 1;
                     if entry.live(wall_ms).is_some() {
-                        let print = checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
-                        page.rows.push((Blob(entry.key().to_vec().into()), print));
+                        let fingerprint =
+                            checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
+                        page.rows
+                            .push((Blob(entry.key().to_vec().into()), fingerprint));
                     }
                 }
                 Ready::Entry(_) | Ready::End => return Ok(page),
                 Ready::NeedsFill => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
             }
         }
+
         Ok(Page {
             until: Some(Blob(walk.behind().to_vec().into())),
             ..page

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::flow::Flow;
-use super::line::Line;
+use super::flow::LinkFlow;
+use super::line::SiteConnection;
 use super::{SiteService, unexpected};
 use ringfort_base::backoff::Backoff;
 use ringfort_control::consensus::Consensus as _;
@@ -18,7 +18,7 @@ use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
 use ringfort_proto::site::{Dial, Link, SiteCommand};
 use ringfort_runtime::cluster::view::draw;
 
-pub(super) const BEAT: Duration = Duration::from_secs(1);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it is the driver.
 const TICK: Duration = Duration::from_millis(500);
 const RETRY_FIRST: Duration = Duration::from_millis(200);
@@ -26,16 +26,16 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.watch_index();
+        let mut control_changes = self.control.watch_index();
         while !self.stopping.has_begun() {
-            moved.mark_unchanged();
+            control_changes.mark_unchanged();
             let link = self.driven_link();
             let is_linked = self.control.state().site_link().is_some();
             let drive = async {
                 match link.as_ref().and_then(|link| Some((link, link.dial()?))) {
                     Some((link, dial)) => Box::pin(self.drive(link, dial)).await,
                     None if is_linked => sleep(TICK).await,
-                    None => drop(moved.changed().await),
+                    None => drop(control_changes.changed().await),
                 }
             };
             let changed = async {
@@ -51,6 +51,7 @@ impl SiteService {
         }
     }
 
+    /// Returns the link if this site makes the calls and this node is to drive them.
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
         let link = state.site_link().filter(|link| link.dial().is_some())?;
@@ -59,21 +60,21 @@ impl SiteService {
 
     async fn drive(&self, link: &Link, dial: &Dial) {
         let errors = <[Mutex<Option<String>>; 2]>::default();
-        let wish = watch::Sender::new(None);
+        let comparison_requests = watch::Sender::new(None);
         let [sending, receiving] = &errors;
-        let line = || Line::new(self, link.other, dial);
+        let line = || SiteConnection::new(self, link.other, dial);
         tokio::join!(
             self.keep_flowing(link, line(), true, sending),
             self.keep_flowing(link, line(), false, receiving),
-            self.keep_reporting(link, line(), &errors, &wish),
-            self.keep_granting(link, line(), wish.subscribe()),
+            self.keep_reporting(link, line(), &errors, &comparison_requests),
+            self.keep_comparing(link, line(), comparison_requests.subscribe()),
         );
     }
 
     async fn keep_flowing(
         &self,
         link: &Link,
-        line: Line<'_>,
+        line: SiteConnection<'_>,
         is_outgoing: bool,
         error: &Mutex<Option<String>>,
     ) {
@@ -85,7 +86,8 @@ impl SiteService {
         if !direction.sends() {
             return;
         }
-        let mut flow = Flow::new(self, link, line, is_outgoing);
+
+        let mut flow = LinkFlow::new(self, link, line, is_outgoing);
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
             let outcome = if is_outgoing {
@@ -97,7 +99,7 @@ impl SiteService {
                 .as_ref()
                 .err()
                 .map(ToString::to_string)
-                .or_else(|| flow.why_keys_wait());
+                .or_else(|| flow.stuck_reason());
             match outcome {
                 Ok(()) => backoff.reset(),
                 Err(_) => sleep(backoff.wait(draw()).max(flow.retry_after())).await,
@@ -108,32 +110,33 @@ impl SiteService {
     async fn keep_reporting(
         &self,
         link: &Link,
-        mut line: Line<'_>,
+        mut line: SiteConnection<'_>,
         errors: &[Mutex<Option<String>>],
-        wishes: &watch::Sender<Option<u64>>,
+        comparison_requests: &watch::Sender<Option<u64>>,
     ) {
         let mut skew_ms = 0;
         loop {
             let error = errors.iter().find_map(|error| error.lock().clone());
-            let told = error
+            let error_for_peer = error
                 .as_ref()
                 .map(|error| format!("the calling site reports: {error}"));
             let report = Report {
-                error: told,
+                error: error_for_peer,
                 skew_ms,
                 ..self.report(&link.terms).await
             };
+
             let sent_ms = self.cluster.stamp_ms();
-            self.spread(match line.call(Call::Beat(report)).await {
+            self.broadcast(match line.call(Call::Beat(report)).await {
                 Ok(Reply::Beat {
                     report,
                     wall_ms,
-                    wish,
+                    wish: request_id,
                 }) => {
-                    let back_ms = self.cluster.stamp_ms();
-                    skew_ms = exchange::skew_ms(sent_ms, back_ms, wall_ms);
-                    self.follow_clock(sent_ms, back_ms, wall_ms).await;
-                    wishes.send_replace(wish);
+                    let received_ms = self.cluster.stamp_ms();
+                    skew_ms = exchange::skew_ms(sent_ms, received_ms, wall_ms);
+                    self.follow_clock(sent_ms, received_ms, wall_ms).await;
+                    comparison_requests.send_replace(request_id);
                     News::Contact {
                         theirs: Some(Report { skew_ms, ..report }),
                         error,
@@ -144,16 +147,16 @@ impl SiteService {
                     error: Some(other.err().unwrap_or_else(unexpected).to_string()),
                 },
             });
-            sleep(BEAT.max(line.retry_after)).await;
+            sleep(REPORT_INTERVAL.max(line.retry_after)).await;
         }
     }
 
     /// Stores how far the other site's time is ahead, so that it still applies while the link is
     /// down.
-    async fn follow_clock(&self, sent_ms: u64, back_ms: u64, theirs_ms: u64) {
+    async fn follow_clock(&self, sent_ms: u64, received_ms: u64, remote_ms: u64) {
         let state = self.control.state();
         let known_ms = state.sections.site.clock_offset_ms;
-        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, back_ms, theirs_ms)
+        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, received_ms, remote_ms)
         else {
             return;
         };
@@ -167,29 +170,31 @@ impl SiteService {
     }
 
     /// Compares the sites whenever the other one requests it.
-    async fn keep_granting(
+    async fn keep_comparing(
         &self,
         link: &Link,
-        mut line: Line<'_>,
-        mut wishes: watch::Receiver<Option<u64>>,
+        mut line: SiteConnection<'_>,
+        mut comparison_requests: watch::Receiver<Option<u64>>,
     ) {
         let mut last = None;
-        while wishes.changed().await.is_ok() {
-            let Some(wish) = *wishes.borrow_and_update() else {
+        while comparison_requests.changed().await.is_ok() {
+            let Some(request_id) = *comparison_requests.borrow_and_update() else {
                 continue;
             };
-            let granted = match last.take() {
-                Some((number, result)) if number == wish => (number, result),
+
+            let comparison = match last.take() {
+                Some((number, result)) if number == request_id => (number, result),
                 _ => (
-                    wish,
+                    request_id,
                     self.compare_over(&mut line, link)
                         .await
                         .map_err(|error| error.to_string()),
                 ),
             };
+
             // If this call fails, the other site repeats its request.
-            let _repeated = line.call(Call::Grant(granted.clone())).await;
-            last = Some(granted);
+            let _may_fail = line.call(Call::Grant(comparison.clone())).await;
+            last = Some(comparison);
         }
     }
 }

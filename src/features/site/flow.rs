@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::line::Line;
-use super::transfer::{Packed, Stuck, Unpacked};
+use super::line::SiteConnection;
+use super::transfer::{PackedParcel, StuckKeys, UnpackedParcel};
 use super::{SiteService, failed, unexpected};
 use ringfort_base::time;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
@@ -14,24 +14,26 @@ use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{Call, ChangedKey, Floors, Parcel, Reply};
 use ringfort_runtime::error::NodeError;
 
-/// The changes of a batch that fails come again after its lease.
+/// The shortest lease. The changes of a failed batch are delivered again after its lease.
 const LEASE_MIN: Duration = Duration::from_secs(5);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// Parcels of one batch in a row that the receiver may ask for again in full.
-const FRUITLESS_MAX: u32 = 8;
-/// Withheld keys are tried again within this time, so their error shows for as long as they fail.
-const STUCK_SHOWN: Duration = Duration::from_secs(10);
+/// The most consecutive parcels of one batch that the receiver may request again in full.
+const STALLED_PARCELS_MAX: u32 = 8;
+/// How long the error of withheld keys is shown. They are retried within this time, so the error
+/// shows for as long as they fail.
+const STUCK_ERROR_TTL: Duration = Duration::from_secs(10);
 
-pub(super) struct Flow<'s> {
+pub(super) struct LinkFlow<'s> {
     site: &'s SiteService,
     link: &'s Link,
-    line: Line<'s>,
-    pace: BatchSizer,
-    /// Grows with the time that a batch takes, so that a slow line can still confirm it.
+    line: SiteConnection<'s>,
+    sizer: BatchSizer,
+    /// The lease grows with the time that a batch takes, so that a slow connection can still
+    /// confirm it.
     lease: Duration,
-    /// When sending: the other site's last floors.
+    /// The floors that the other site last reported. Only the sending flow uses them.
     floors: Option<Floors>,
-    /// When receiving: the batch that the next call confirms.
+    /// The batch that the next call confirms. Only the receiving flow uses it.
     done: Option<String>,
     /// When and why keys were last withheld.
     stuck: Option<(Instant, String)>,
@@ -39,16 +41,16 @@ pub(super) struct Flow<'s> {
 
 /// Counts the parcels of a batch that made no progress.
 #[derive(Default)]
-struct Fruitless(u32);
+struct StallCounter(u32);
 
-impl Fruitless {
-    fn note(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
+impl StallCounter {
+    fn record(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
         self.0 = if again > 0 && again >= sent {
             self.0 + 1
         } else {
             0
         };
-        if self.0 > FRUITLESS_MAX {
+        if self.0 > STALLED_PARCELS_MAX {
             Err(failed("the receiving site keeps asking for the same keys"))
         } else {
             Ok(())
@@ -56,15 +58,15 @@ impl Fruitless {
     }
 }
 
-impl<'s> Flow<'s> {
+impl<'s> LinkFlow<'s> {
     pub(super) fn new(
         site: &'s SiteService,
         link: &'s Link,
-        line: Line<'s>,
+        line: SiteConnection<'s>,
         is_outgoing: bool,
     ) -> Self {
         // A download fails only when it stalls, so it can begin at the full size.
-        let pace = if is_outgoing {
+        let sizer = if is_outgoing {
             BatchSizer::CAUTIOUS
         } else {
             BatchSizer::FULL
@@ -73,7 +75,7 @@ impl<'s> Flow<'s> {
             site,
             link,
             line,
-            pace,
+            sizer,
             lease: LEASE_MIN,
             floors: None,
             done: None,
@@ -81,10 +83,10 @@ impl<'s> Flow<'s> {
         }
     }
 
-    pub(super) fn why_keys_wait(&self) -> Option<String> {
+    pub(super) fn stuck_reason(&self) -> Option<String> {
         self.stuck
             .as_ref()
-            .filter(|(since, _)| since.elapsed() < STUCK_SHOWN)
+            .filter(|(since, _)| since.elapsed() < STUCK_ERROR_TTL)
             .map(|(_, why)| why.clone())
     }
 
@@ -99,55 +101,63 @@ impl<'s> Flow<'s> {
             let Reply::Delivered { floors, .. } = self.line.call(Call::Deliver(None)).await? else {
                 return Err(unexpected());
             };
+
             self.floors = Some(floors);
         }
-        let Some(batch) = self.site.next_batch(self.lease, self.pace).await? else {
+
+        let Some(batch) = self.site.next_batch(self.lease, self.sizer).await? else {
             return Ok(());
         };
-        let began = time::mono();
+
+        let started_at = time::mono();
         let keys = batch.keys.len();
         let stuck = self.send_keys(batch.keys, batch.entries).await;
-        self.note_duration(began);
+        self.adapt_lease(started_at);
         if let Err(error) = self.site.withhold(&batch.name, &stuck.keys).await {
             self.site.sinks.release(SITE, &batch.name).await?;
             return Err(stuck.error.unwrap_or(error));
         }
+
         self.site.confirm(&batch.name).await?;
         self.end_batch(stuck, keys)
     }
 
-    /// Returns the keys that have not arrived.
-    async fn send_keys(&mut self, mut wanted: Vec<ChangedKey>, entries: usize) -> Stuck {
-        let mut stuck = Stuck::default();
-        let mut fruitless = Fruitless::default();
-        while !wanted.is_empty()
+    /// Sends the keys of a batch in parcels, and returns those that have not arrived.
+    async fn send_keys(&mut self, mut pending: Vec<ChangedKey>, entries: usize) -> StuckKeys {
+        let mut stuck = StuckKeys::default();
+        let mut stalls = StallCounter::default();
+        while !pending.is_empty()
             && let Some(floors) = self.floors.clone()
         {
-            let Packed {
+            let PackedParcel {
                 parcel,
                 rest,
                 stuck: unread,
             } = self
                 .site
-                .pack(&self.link.terms, self.line.level, wanted, self.pace)
+                .pack(&self.link.terms, self.line.level, pending, self.sizer)
                 .await;
+
             stuck.join(unread);
-            wanted = rest;
+            pending = rest;
             if parcel.objects.is_empty() {
                 continue;
             }
+
             let sent: Vec<ChangedKey> = parcel.objects.iter().map(|(key, _)| key.clone()).collect();
             let again = self.deliver(floors, parcel, entries).await;
-            match again.and_then(|again| fruitless.note(sent.len(), again.len()).map(|()| again)) {
-                Ok(again) => wanted.extend(again),
+            match again.and_then(|again| stalls.record(sent.len(), again.len()).map(|()| again)) {
+                Ok(again) => pending.extend(again),
                 Err(error) => stuck.add(sent, error),
             }
         }
-        stuck.keys.extend(wanted);
+
+        stuck.keys.extend(pending);
         stuck
     }
 
-    /// Returns the keys that the other site wants again. A connection failure clears the floors.
+    /// Sends one parcel, and returns the keys that the other site requests again. A connection
+    /// failure clears the floors.
     async fn deliver(
         &mut self,
         floors: Floors,
@@ -158,24 +168,26 @@ impl<'s> Flow<'s> {
             entries,
             bytes: parcel.approx_size(),
         };
-        let deadline = Duration::from_millis(self.pace.deadline_ms(load));
-        let began = time::mono();
+        let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
+        let started_at = time::mono();
         let reply = self
             .line
             .call_within(Call::Deliver(Some((floors, parcel))), deadline)
             .await;
-        let took_ms = time::millis(began.elapsed());
+
+        let took_ms = time::millis(started_at.elapsed());
         match reply {
             Ok(Reply::Delivered { floors, again }) => {
-                self.pace.succeeded(load, took_ms);
+                self.sizer.succeeded(load, took_ms);
                 self.floors = Some(floors);
                 Ok(again)
             }
             other => {
                 if self.line.may_be_too_large() {
-                    self.pace.failed(load, took_ms);
+                    self.sizer.failed(load, took_ms);
                     self.floors = None;
                 }
+
                 Err(other.err().unwrap_or_else(unexpected))
             }
         }
@@ -183,7 +195,7 @@ impl<'s> Flow<'s> {
 
     /// Receives one batch.
     pub(super) async fn receive(&mut self) -> Result<(), NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         let mut floors = self.site.floors();
         let Reply::Parcel {
             batch,
@@ -193,26 +205,29 @@ impl<'s> Flow<'s> {
         else {
             return Err(unexpected());
         };
+
         let Some(batch) = batch else { return Ok(()) };
         let keys = parcel.objects.len() + rest.len();
-        let mut stuck = Stuck::default();
-        let mut fruitless = Fruitless::default();
+        let mut stuck = StuckKeys::default();
+        let mut stalls = StallCounter::default();
         loop {
             let count = parcel.objects.len();
-            let Unpacked {
+            let UnpackedParcel {
                 again,
                 stuck: unmerged,
                 ..
             } = self.site.unpack(&self.link.terms, &floors, parcel).await;
             stuck.join(unmerged);
-            let has_progress = fruitless.note(count, again.len());
-            let wanted = [rest, again].concat();
-            if wanted.is_empty() {
+            let progress_check = stalls.record(count, again.len());
+            let pending = [rest, again].concat();
+            if pending.is_empty() {
                 break;
             }
+
             floors = self.site.floors();
-            let read =
-                async { has_progress.and(Ok(self.line.call(Call::Read(wanted.clone())).await?)) };
+            let read = async {
+                progress_check.and(Ok(self.line.call(Call::Read(pending.clone())).await?))
+            };
             match read.await {
                 Ok(Reply::Parcel {
                     parcel: next,
@@ -221,7 +236,7 @@ impl<'s> Flow<'s> {
                 }) => (parcel, rest) = (next, later),
                 other => {
                     if self.line.may_be_too_large() {
-                        self.pace.failed(
+                        self.sizer.failed(
                             Load {
                                 entries: keys,
                                 bytes: 0,
@@ -229,11 +244,13 @@ impl<'s> Flow<'s> {
                             0,
                         );
                     }
-                    break stuck.add(wanted, other.err().unwrap_or_else(unexpected));
+
+                    break stuck.add(pending, other.err().unwrap_or_else(unexpected));
                 }
             }
         }
-        self.note_duration(began);
+
+        self.adapt_lease(started_at);
         if !stuck.keys.is_empty() {
             // If this fails, the batch stays unconfirmed and all of it comes again.
             let withheld = self
@@ -243,10 +260,12 @@ impl<'s> Flow<'s> {
                     keys: stuck.keys.clone(),
                 })
                 .await;
+
             if !matches!(withheld, Ok(Reply::Done)) {
                 return Err(stuck.error.unwrap_or_else(unexpected));
             }
         }
+
         self.done = Some(batch);
         self.end_batch(stuck, keys)
     }
@@ -255,8 +274,8 @@ impl<'s> Flow<'s> {
         // Keep the confirmation until a response shows that it arrived. Repeating it is harmless.
         let done = self.done.clone();
         let lease_ms = time::millis(self.lease);
-        let entries_max = self.pace.entries_max();
-        let call = if self.pace == BatchSizer::FULL {
+        let entries_max = self.sizer.entries_max();
+        let call = if self.sizer == BatchSizer::FULL {
             Call::Fetch { done, lease_ms }
         } else {
             Call::FetchSome {
@@ -265,14 +284,14 @@ impl<'s> Flow<'s> {
                 entries_max,
             }
         };
-        let began = time::mono();
+        let started_at = time::mono();
         let reply = self.line.call(call).await;
         match &reply {
             // The lost response had the batch, which is still leased. So an empty retry does not
             // show that this size works.
-            Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
+            Ok(Reply::Parcel { .. }) if self.line.lost_response => {
                 self.done = None;
-                self.pace.failed(
+                self.sizer.failed(
                     Load {
                         entries: entries_max,
                         bytes: 0,
@@ -286,6 +305,7 @@ impl<'s> Flow<'s> {
                 rest,
             }) => {
                 self.done = None;
+
                 // Several entries may name one key, so a batch counts as full whenever there is
                 // one.
                 let entries = if batch.is_some() {
@@ -293,34 +313,34 @@ impl<'s> Flow<'s> {
                 } else {
                     rest.len()
                 };
-                self.pace.succeeded(
+                self.sizer.succeeded(
                     Load {
                         entries,
                         bytes: parcel.approx_size(),
                     },
-                    time::millis(began.elapsed()),
+                    time::millis(started_at.elapsed()),
                 );
             }
-            Err(_) if self.line.may_be_too_large() => self.pace.failed(
+            Err(_) if self.line.may_be_too_large() => self.sizer.failed(
                 Load {
                     entries: entries_max,
                     bytes: 0,
                 },
                 0,
             ),
-            // The confirmation may be what is refused.
+            // Drop the confirmation, because it may be what the other site refuses.
             Ok(_) | Err(_) => self.done = None,
         }
         reply
     }
 
-    fn note_duration(&mut self, began: Instant) {
-        self.lease = (began.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
+    fn adapt_lease(&mut self, started_at: Instant) {
+        self.lease = (started_at.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
     /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows
     /// without a pause.
-    fn end_batch(&mut self, stuck: Stuck, keys: usize) -> Result<(), NodeError> {
+    fn end_batch(&mut self, stuck: StuckKeys, keys: usize) -> Result<(), NodeError> {
         let Some(error) = stuck.error else {
             return Ok(());
         };

@@ -25,10 +25,10 @@ use ringfort_proto::site::{Link, Terms};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The other site reports every second.
+/// The other site counts as silent after this time. It reports every second.
 const SILENT_AFTER: Duration = Duration::from_secs(8);
 /// How long a comparison request is remembered. A waiting caller renews it sooner.
-const WISH_TTL: Duration = Duration::from_secs(3);
+const COMPARISON_REQUEST_TTL: Duration = Duration::from_secs(3);
 
 const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
     into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
@@ -36,52 +36,52 @@ const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is c
 /// What this node knows of the link. Times are by the steady clock.
 #[derive(Default)]
 pub(super) struct Contact {
-    /// The `since_ms` of the link that this is about.
+    /// The `since_ms` of the link that this state describes.
     link: Option<u64>,
     /// When the link last worked, or when this node learned of it.
-    good_at: SteadyTime,
-    heard: Option<(SteadyTime, Report)>,
+    last_ok_at: SteadyTime,
+    last_report: Option<(SteadyTime, Report)>,
     error: Option<(SteadyTime, String)>,
     is_failing: bool,
-    /// Comparisons that requests on this site wait for, each with its result.
-    wishes: BTreeMap<u64, Wish>,
+    /// The comparisons that clients of this site wait for, by request id.
+    comparisons: BTreeMap<u64, ComparisonRequest>,
 }
 
 #[derive(Default)]
-struct Wish {
+struct ComparisonRequest {
     at: SteadyTime,
-    granted: Option<Result<Vec<Compared>, String>>,
+    result: Option<Result<Vec<Compared>, String>>,
 }
 
 impl Contact {
     fn is_silent(&self) -> bool {
-        self.heard
+        self.last_report
             .as_ref()
-            .map_or(self.good_at, |(at, _)| *at)
+            .map_or(self.last_ok_at, |(at, _)| *at)
             .elapsed()
             > SILENT_AFTER
     }
 
-    /// Why the link does not work now.
+    /// Returns why the link does not work now, or `None` if it works.
     fn failure(&self) -> Option<String> {
-        let error = self
-            .error
-            .as_ref()
-            .filter(|_| self.is_failing)
-            .map(|(_, error)| error.clone());
-        error.or_else(|| {
-            self.is_silent()
-                .then(|| "nothing comes from the other site".to_owned())
-        })
+        if self.is_failing
+            && let Some((_, error)) = &self.error
+        {
+            return Some(error.clone());
+        }
+        self.is_silent()
+            .then(|| "nothing comes from the other site".to_owned())
     }
 
     fn skew_ms(&self) -> u64 {
-        self.heard.as_ref().map_or(0, |(_, report)| report.skew_ms)
+        self.last_report
+            .as_ref()
+            .map_or(0, |(_, report)| report.skew_ms)
     }
 
     fn failing_ms(&self) -> u64 {
         self.failure()
-            .map_or(0, |_| time::millis(self.good_at.elapsed()))
+            .map_or(0, |_| time::millis(self.last_ok_at.elapsed()))
     }
 }
 
@@ -96,18 +96,19 @@ impl SiteService {
         if contact.link != link || link.is_none() {
             *contact = Contact {
                 link,
-                good_at: SteadyTime::now(),
+                last_ok_at: SteadyTime::now(),
                 ..Contact::default()
             };
         }
+
         contact
-            .wishes
-            .retain(|_, wish| SteadyTime::now() < wish.at + WISH_TTL);
+            .comparisons
+            .retain(|_, request| SteadyTime::now() < request.at + COMPARISON_REQUEST_TTL);
         contact
     }
 
     /// Sends the news to all nodes of this cluster.
-    pub(super) fn spread(&self, mut news: News) {
+    pub(super) fn broadcast(&self, mut news: News) {
         if let News::Contact { theirs, error } = &mut news {
             *error = error
                 .take()
@@ -119,17 +120,23 @@ impl SiteService {
                     .take_if(|text| time::parse_rfc3339(text).is_none());
             }
         }
+
         let state = self.control.state();
         let notice = Notice::Site(Box::new(news.clone()));
         let others = state
             .members
             .keys()
             .filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
-        others.for_each(|node| self.cluster.send_notice(*node, &notice));
-        self.hear(news);
+
+        for node in others {
+            self.cluster.send_notice(*node, &notice);
+        }
+
+        self.handle_news(news);
     }
 
-    pub fn hear(&self, news: News) {
+    /// Applies news of the link from this node or another one.
+    pub fn handle_news(&self, news: News) {
         let mut contact = self.contact();
         let now = SteadyTime::now();
         match news {
@@ -143,32 +150,38 @@ impl SiteService {
                     }
                     Some(_) | None => {}
                 }
+
                 contact.is_failing = error.is_some();
-                contact.heard = theirs.map(|report| (now, report)).or(contact.heard.take());
+                contact.last_report = theirs
+                    .map(|report| (now, report))
+                    .or(contact.last_report.take());
                 match error {
                     Some(error) => contact.error = Some((now, error)),
-                    None => contact.good_at = now,
+                    None => contact.last_ok_at = now,
                 }
             }
-            News::Wish(number) => contact.wishes.entry(number).or_default().at = now,
-            News::Granted((number, result)) => {
-                if let Some(wish) = contact.wishes.get_mut(&number) {
-                    wish.granted = Some(result);
+            News::Wish(request_id) => contact.comparisons.entry(request_id).or_default().at = now,
+            News::Granted((request_id, result)) => {
+                if let Some(request) = contact.comparisons.get_mut(&request_id) {
+                    request.result = Some(result);
                 }
             }
         }
     }
 
-    pub(super) fn open_wish(&self) -> Option<u64> {
+    pub(super) fn pending_comparison(&self) -> Option<u64> {
         self.contact()
-            .wishes
+            .comparisons
             .iter()
-            .find(|(_, wish)| wish.granted.is_none())
-            .map(|(number, _)| *number)
+            .find(|(_, request)| request.result.is_none())
+            .map(|(request_id, _)| *request_id)
     }
 
-    pub(super) fn take_granted(&self, number: u64) -> Option<Result<Vec<Compared>, String>> {
-        self.contact().wishes.get(&number)?.granted.clone()
+    pub(super) fn comparison_result(
+        &self,
+        request_id: u64,
+    ) -> Option<Result<Vec<Compared>, String>> {
+        self.contact().comparisons.get(&request_id)?.result.clone()
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -181,12 +194,15 @@ impl SiteService {
         } else {
             None
         };
-        sink.map(|sink| Report {
+        let Some(sink) = sink else {
+            return Report::default();
+        };
+
+        Report {
             waiting: sink.waiting,
             oldest: sink.oldest,
             ..Report::default()
-        })
-        .unwrap_or_default()
+        }
     }
 
     pub async fn view(&self) -> SiteView {
@@ -232,28 +248,36 @@ impl SiteService {
             waiting: sink.waiting,
             oldest: sink.oldest,
         });
-        let told = contact.heard.as_ref().filter(|_| direction.receives());
-        let incoming = told.map(|(_, report)| Backlog {
-            waiting: report.waiting,
-            oldest: report.oldest.clone(),
-        });
-        let state = match () {
-            () if failure.is_some() => "failing",
-            () if contact.heard.is_none() => "connecting",
-            () if is_copying => "copying",
-            () if outgoing
-                .iter()
-                .chain(&incoming)
-                .any(|backlog| backlog.waiting > 0) =>
-            {
-                "sending"
-            }
-            () => "idle",
+        let incoming = match &contact.last_report {
+            Some((_, report)) if direction.receives() => Some(Backlog {
+                waiting: report.waiting,
+                oldest: report.oldest.clone(),
+            }),
+            _ => None,
         };
-        let old_error = contact
-            .error
-            .as_ref()
-            .filter(|_| contact.is_failing || failure.is_none());
+
+        let has_backlog = outgoing
+            .iter()
+            .chain(&incoming)
+            .any(|backlog| backlog.waiting > 0);
+        let state = if failure.is_some() {
+            "failing"
+        } else if contact.last_report.is_none() {
+            "connecting"
+        } else if is_copying {
+            "copying"
+        } else if has_backlog {
+            "sending"
+        } else {
+            "idle"
+        };
+
+        // If the failure is silence, an earlier error would be mistaken for its cause.
+        let old_error = if contact.is_failing || failure.is_none() {
+            contact.error.as_ref()
+        } else {
+            None
+        };
         LinkView {
             cluster: link.other.to_string(),
             buckets: link.terms.buckets.iter().cloned().collect(),
@@ -267,7 +291,7 @@ impl SiteService {
             outgoing,
             incoming,
             parked,
-            last_contact: contact.heard.as_ref().map(|(at, _)| wall_time(*at)),
+            last_contact: contact.last_report.as_ref().map(|(at, _)| wall_time(*at)),
             last_error: failure.or_else(|| old_error.map(|(_, error)| error.clone())),
             last_error_at: old_error.map(|(at, _)| wall_time(*at)),
             clock_skew_ms: contact.skew_ms(),
@@ -310,7 +334,7 @@ impl Subsystem for SiteService {
         ]
     }
 
-    /// They quote no error, because an error may name an address and alarms go into bundles.
+    /// The alarms quote no error, because an error may name an address and alarms go into bundles.
     fn findings(&self) -> Vec<Finding> {
         let Some(behind_ms) = self
             .control
@@ -320,6 +344,7 @@ impl Subsystem for SiteService {
         else {
             return Vec::new();
         };
+
         let contact = self.contact();
         let failing = (contact.failing_ms() > behind_ms).then(|| {
             let cause =
@@ -328,6 +353,7 @@ impl Subsystem for SiteService {
                 "See why with `ringfort site show`. If the other site is gone for good, run `ringfort site rm`.";
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
         });
+
         let skewed = (contact.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
             let cause = format!(
                 "The clocks of the two sites differ by {} s.",
@@ -343,23 +369,24 @@ impl Subsystem for SiteService {
         failing.into_iter().chain(skewed).collect()
     }
 
-    /// Without addresses, and without errors that may name them.
+    /// The bundle omits addresses, and errors that may name them.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("site", async {
-            let backlog = |it: Option<Backlog>| {
-                it.map(|it| json!({ "waiting": it.waiting, "since": it.oldest }))
+            let backlog = |backlog: Option<Backlog>| {
+                backlog
+                    .map(|backlog| json!({ "waiting": backlog.waiting, "since": backlog.oldest }))
             };
-            let link = self.view().await.link.map(|it| {
+            let link = self.view().await.link.map(|link| {
                 json!({
-                    "state": it.state,
-                    "kind": it.direction,
-                    "count": it.buckets.len(),
-                    "since": it.since,
-                    "heard": it.last_contact,
-                    "failed_at": it.last_error_at,
-                    "outgoing": backlog(it.outgoing),
-                    "incoming": backlog(it.incoming),
-                    "clock_skew_ms": it.clock_skew_ms,
+                    "state": link.state,
+                    "kind": link.direction,
+                    "count": link.buckets.len(),
+                    "since": link.since,
+                    "heard": link.last_contact,
+                    "failed_at": link.last_error_at,
+                    "outgoing": backlog(link.outgoing),
+                    "incoming": backlog(link.incoming),
+                    "clock_skew_ms": link.clock_skew_ms,
                 })
             });
             json!({ "link": link })

@@ -28,25 +28,26 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const LEVEL_RETRY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Limits a text from the other site.
+/// The most characters that are kept of a text from the other site.
 pub(super) const TEXT_CHARS_MAX: usize = 600;
 /// Every certificate that a cluster issues to its machines has this name, so verification also
 /// works through a NAT.
-const OWN_NAME: &str = "localhost";
+const MACHINE_TLS_NAME: &str = "localhost";
 
-pub(super) struct Line<'s> {
+pub(super) struct SiteConnection<'s> {
     site: &'s SiteService,
     other: ClusterId,
     dial: Dial,
     /// The address to try first.
     next: usize,
     session: Option<Session>,
-    /// The status with which the last call was refused, and the pause that it asked for.
+    /// The status with which the last call was refused.
     pub(super) refused: Option<StatusCode>,
+    /// The pause that the last refusal requested.
     pub(super) retry_after: Duration,
-    /// Whether a try of the last call got no answer, although a later one may have passed.
-    pub(super) lost_an_answer: bool,
-    /// The level that both sites take, by the last reply.
+    /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
+    pub(super) lost_response: bool,
+    /// The format level that both sites accept, according to the last reply.
     pub(super) level: Level,
     /// When the other site last refused a message of this site's level.
     level_refused_at: Option<Instant>,
@@ -68,32 +69,35 @@ pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
     if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
         return Err(format!("give 1 to {ADDRESSES_MAX}"));
     }
+
     let check = |address: &String| {
         let address = address.trim().trim_end_matches('/');
-        // Plain HTTP passes only where it needs no entry in `may_call`, which is on this machine.
+
+        // Plain HTTP is allowed only to this machine, which needs no entry in `may_call`.
         let allowed = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
-        let is_good = address.len() <= ADDRESS_BYTES_MAX
-            && allowed.is_some_and(|it| Endpoint::new(address, &it).is_ok());
-        is_good
+        let is_valid = address.len() <= ADDRESS_BYTES_MAX
+            && allowed.is_some_and(|may_call| Endpoint::new(address, &may_call).is_ok());
+        is_valid
             .then(|| address.to_owned())
             .ok_or_else(|| "write each as https://host.example:7480".to_owned())
     };
     addresses.iter().map(check).collect()
 }
 
-/// The first of these, as many as an invite holds.
+/// Returns the first valid addresses, as many as an invite holds.
 pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
     urls.filter(|url| checked(std::slice::from_ref(url)).is_ok())
         .take(ADDRESSES_MAX)
         .collect()
 }
 
-fn refusal(status: StatusCode, answer: &[u8]) -> String {
+fn refusal(status: StatusCode, response: &[u8]) -> String {
     if status == StatusCode::UNAUTHORIZED {
         return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
     }
-    let problem: Value = serde_json::from_slice(answer).unwrap_or_default();
+
+    let problem: Value = serde_json::from_slice(response).unwrap_or_default();
     let detail = problem
         .get("detail")
         .and_then(Value::as_str)
@@ -104,7 +108,7 @@ fn refusal(status: StatusCode, answer: &[u8]) -> String {
     )
 }
 
-impl<'s> Line<'s> {
+impl<'s> SiteConnection<'s> {
     pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
         Self {
             site,
@@ -114,26 +118,26 @@ impl<'s> Line<'s> {
             session: None,
             refused: None,
             retry_after: Duration::ZERO,
-            lost_an_answer: false,
+            lost_response: false,
             level: exchange::LEVEL,
             level_refused_at: None,
         }
     }
 
-    /// Whether the last call may have failed for its size: it got no answer, or one that proxies
-    /// give to large and slow calls.
+    /// Returns whether the last call may have failed because of its size: it got no response, or a
+    /// status that proxies give to large and slow calls.
     pub(super) fn may_be_too_large(&self) -> bool {
         self.refused
             .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
     }
 
-    /// As [`Self::call`], but all tries together have this time, and the first may use all of it.
+    /// Like [`Self::call`], but all attempts share `deadline`, and the first may use all of it.
     pub(super) async fn call_within(
         &mut self,
         call: Call,
         deadline: Duration,
     ) -> Result<Reply, NodeError> {
-        let late = |_elapsed| {
+        let on_timeout = |_elapsed| {
             Err(failed(format!(
                 "the other site did not answer in {} s",
                 deadline.as_secs()
@@ -141,18 +145,24 @@ impl<'s> Line<'s> {
         };
         timeout(deadline, self.try_each_level(call, deadline))
             .await
-            .unwrap_or_else(late)
+            .unwrap_or_else(on_timeout)
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
         self.try_each_level(call, TIMEOUT).await
     }
 
-    /// A site of an earlier release refuses a frame of a level that it does not know.
-    async fn try_each_level(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
+    /// Sends a call at this site's format level, and again at the base level if that is refused. A
+    /// site of an earlier release refuses a level that it does not know.
+    async fn try_each_level(
+        &mut self,
+        call: Call,
+        idle_timeout: Duration,
+    ) -> Result<Reply, NodeError> {
         let is_refused = self
             .level_refused_at
             .is_some_and(|at| at.elapsed() < LEVEL_RETRY);
+
         let mut frame = self.site.frame(
             if is_refused {
                 exchange::LEVEL
@@ -161,35 +171,41 @@ impl<'s> Line<'s> {
             },
             call,
         );
-        let reply = self.try_each_address(frame.encode().into(), patience).await;
+        let reply = self
+            .try_each_address(frame.encode().into(), idle_timeout)
+            .await;
+
         if self.refused != Some(StatusCode::UNPROCESSABLE_ENTITY) || frame.level <= self.level {
             return reply;
         }
 
         self.level_refused_at = Some(time::mono());
         frame.level = exchange::LEVEL;
-        self.try_each_address(frame.encode().into(), patience).await
+        self.try_each_address(frame.encode().into(), idle_timeout)
+            .await
     }
 
-    /// A forwarded port may take a connection although the machine behind it is dead.
+    /// Tries the addresses in order until one responds. A successful connect is not enough, because
+    /// a forwarded port may accept it although the machine behind it is dead.
     async fn try_each_address(
         &mut self,
         body: Bytes,
-        patience: Duration,
+        idle_timeout: Duration,
     ) -> Result<Reply, NodeError> {
         let mut refused = None;
         let mut unreached = None;
         self.refused = None;
         self.retry_after = Duration::ZERO;
-        self.lost_an_answer = false;
+        self.lost_response = false;
+
         // One extra try, because an idle connection may have been closed unnoticed.
         for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
-            match self.post(body.clone(), patience).await {
+            match self.post(body.clone(), idle_timeout).await {
                 Ok(None) => {}
-                Ok(Some(answer)) if answer.status.is_success() => {
+                Ok(Some(response)) if response.status.is_success() => {
                     self.refused = None;
                     self.retry_after = Duration::ZERO;
-                    return self.reply(&answer.body).map_err(failed);
+                    return self.decode_reply(&response.body).map_err(failed);
                 }
                 Ok(Some(BufferedResponse {
                     status,
@@ -206,33 +222,46 @@ impl<'s> Line<'s> {
                 Err(error) => unreached = Some(format!("the other site is not reached: {error}")),
             }
         }
-        Err(failed(refused.or(unreached).unwrap_or_else(|| {
-let hosts: Vec<&str> = self.dial.addresses.iter().filter_map(|address| host_and_port(address)).collect();
-format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
-                 `ringfort config reload`", self.site.cluster.who.name)
-})))
+
+        if let Some(why) = refused.or(unreached) {
+            return Err(failed(why));
+        }
+
+        // No address was tried, because `may_call` allows none of them.
+        let hosts: Vec<&str> = self
+            .dial
+            .addresses
+            .iter()
+            .filter_map(|address| host_and_port(address))
+            .collect();
+        Err(failed(format!(
+            "{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
+             `ringfort config reload`",
+            self.site.cluster.who.name
+        )))
     }
 
-    fn reply(&mut self, answer: &[u8]) -> Result<Reply, String> {
+    fn decode_reply(&mut self, response: &[u8]) -> Result<Reply, String> {
         let session = self.session.take();
-        let frame = Frame::<Reply>::decode(answer)?;
+        let frame = Frame::<Reply>::decode(response)?;
         if frame.cluster != self.other {
             return Err(format!(
                 "cluster {} answers in place of site {}",
                 frame.cluster, self.other
             ));
         }
+
         self.session = session;
         self.level = frame.level;
         Ok(frame.body)
     }
 
-    /// Over the open connection, or else to the next address. None if `may_call` does not allow
-    /// that one.
+    /// Posts over the open connection, or else to the next address. Returns `None` if `may_call`
+    /// does not allow that address.
     async fn post(
         &mut self,
         body: Bytes,
-        patience: Duration,
+        idle_timeout: Duration,
     ) -> Result<Option<BufferedResponse>, String> {
         let mut session = if let Some(session) = self.session.take() {
             session
@@ -251,16 +280,23 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
             let Ok(mut endpoint) = endpoint else {
                 return Ok(None);
             };
+
             let calls = Arc::clone(&self.site.settings.borrow().calls);
             let stream = connect(&calls, &self.dial, &mut endpoint).await?;
             Session::open(endpoint, stream).await?
         };
-        let answer = session
-            .post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience)
+        let response = session
+            .post(
+                self.dial.secret.reveal(),
+                body,
+                MESSAGE_BYTES_MAX,
+                idle_timeout,
+            )
             .await;
-        let answer = answer.inspect_err(|_| self.lost_an_answer = true)?;
-        self.session = answer.status.is_success().then_some(session);
-        Ok(Some(answer))
+
+        let response = response.inspect_err(|_| self.lost_response = true)?;
+        self.session = response.status.is_success().then_some(session);
+        Ok(Some(response))
     }
 }
 
@@ -273,10 +309,11 @@ pub async fn connect(
     let Some(authority) = &dial.authority else {
         return calls.connect(endpoint).await;
     };
+
     calls.check_allowed()?;
     calls.route(endpoint);
-    let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
-    Box::pin(endpoint.connect_with_tls_name(OWN_NAME, only)).await.map_err(|why| {
+    let trusted_roots = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
+    Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots)).await.map_err(|why| {
         let advice = "a proxy must not inspect this connection; if that site has replaced its authority, link again";
         if matches!(why, ConnectError::UnknownIssuer { .. }) { format!("{why}; {advice}") } else { why.to_string() }
     })

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::line::{self, Line};
+use super::line::{self, SiteConnection};
 use super::view::{InviteRequest, Invited, LinkRequest};
 use super::{SiteService, failed, invalid, unexpected};
 use ringfort_base::codec::{self, Blob};
@@ -29,12 +29,12 @@ use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::error::NodeError;
 
-const INVITE_MS: u64 = 3_600_000;
-/// Keys of one bucket that a site reads before a link, which takes a few seconds.
+const INVITE_TTL_MS: u64 = 3_600_000;
+/// The most keys of one bucket that a site reads before a link, which takes a few seconds.
 const SURVEYED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
-fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
+fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
     let ms = text
         .map_or(Ok(default_ms), units::parse_duration_ms)
         .map_err(|why| invalid(field, why))?;
@@ -66,7 +66,7 @@ impl SiteService {
     pub async fn invite(
         &self,
         caller: &Caller,
-        asked: InviteRequest,
+        request: InviteRequest,
         authority: &Authority,
     ) -> Result<Invited, NodeError> {
         caller.check(Need::Data)?;
@@ -75,19 +75,22 @@ impl SiteService {
         let old = state.site_link().map(|link| &link.terms);
         let behind_ms = old.map_or(sink::Definition::default().behind_ms, |old| old.behind_ms);
         let terms = Terms {
-            buckets: asked
+            buckets: request
                 .buckets
                 .into_iter()
                 .chain(old.into_iter().flat_map(|old| old.buckets.clone()))
                 .collect(),
-            direction: asked
+            direction: request
                 .direction
                 .or(old.map(|old| old.direction))
                 .unwrap_or_default(),
-            behind_ms: duration("behind", asked.behind.as_deref(), behind_ms)?,
+            behind_ms: parse_duration("behind", request.behind.as_deref(), behind_ms)?,
         };
-        let expires_ms = self.cluster.time_ms() + duration("ttl", asked.ttl.as_deref(), INVITE_MS)?;
-        let mut addresses = asked.addresses;
+
+        let expires_ms =
+            self.cluster.time_ms() + parse_duration("ttl", request.ttl.as_deref(), INVITE_TTL_MS)?;
+
+        let mut addresses = request.addresses;
         if addresses.is_empty() {
             addresses = line::usable(
                 state
@@ -96,16 +99,21 @@ impl SiteService {
                     .filter_map(|node| state.member(*node)?.url.clone()),
             );
         }
+
         let addresses = line::checked(&addresses).map_err(|why| invalid("addresses", why))?;
-        let is_own = self
+
+        let has_own_certificate = self
             .settings
             .borrow()
             .certificate
             .as_ref()
             .is_some_and(|shown| shown.is_own());
-        let der = CertificateDer::from_pem_slice(authority.pem.as_bytes())
-            .ok()
-            .filter(|_| is_own);
+        let der = if has_own_certificate {
+            CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok()
+        } else {
+            None
+        };
+
         let secret = codec::base64url(&random_secret()?);
         let open = Invite {
             hash: invite::hash(&secret),
@@ -115,6 +123,7 @@ impl SiteService {
         self.control
             .submit(caller, Command::Site(SiteCommand::Invite(open)))
             .await?;
+
         let dial = Dial {
             addresses,
             authority: der.map(|der| Blob(der.to_vec().into())),
@@ -133,7 +142,7 @@ impl SiteService {
 
     /// Links this cluster to the one that made the invite. If it fails halfway, the same request
     /// finishes it.
-    pub async fn link(&self, caller: &Caller, asked: LinkRequest) -> Result<(), NodeError> {
+    pub async fn link(&self, caller: &Caller, request: LinkRequest) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         let damaged = || {
             invalid(
@@ -144,18 +153,21 @@ impl SiteService {
         let Code {
             cluster: other,
             mut dial,
-        } = Code::parse(asked.invite.reveal()).ok_or_else(damaged)?;
-        let addresses = if asked.addresses.is_empty() {
+        } = Code::parse(request.invite.reveal()).ok_or_else(damaged)?;
+        let addresses = if request.addresses.is_empty() {
             &dial.addresses
         } else {
-            &asked.addresses
+            &request.addresses
         };
         dial.addresses = line::checked(addresses).map_err(|why| invalid("addresses", why))?;
+
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.check_not_copy()?;
         state.check_other_site(other)?;
-        // Derived, so that a second try can get in after the first has used the invite up.
+
+        // The link's secret is derived, so that a retry is admitted after the first attempt has
+        // used up the invite.
         let key = state
             .birth
             .as_ref()
@@ -165,98 +177,109 @@ impl SiteService {
         let secret = Secret::new(codec::base64url(
             &[half(b"site secret 1"), half(b"site secret 2")].concat(),
         ));
-        let lasting = Dial {
+        let link_dial = Dial {
             secret,
             ..dial.clone()
         };
+
         let (mut line, terms, theirs) = self
             .fetch_offer(
-                Line::new(self, other, &dial),
-                Line::new(self, other, &lasting),
+                SiteConnection::new(self, other, &dial),
+                SiteConnection::new(self, other, &link_dial),
             )
             .await?;
-        if terms.direction != asked.direction
-            || terms.buckets != asked.buckets.into_iter().collect::<BTreeSet<_>>()
+
+        if terms.direction != request.direction
+            || terms.buckets != request.buckets.into_iter().collect::<BTreeSet<_>>()
         {
             return Err(invalid(
                 "invite",
                 "it is for other buckets or another direction; copy its line unchanged",
             ));
         }
-        let mine = self.stock(&terms)?;
-        let hash = invite::hash(lasting.secret.reveal());
+
+        let local_buckets = self.offered_buckets(&terms)?;
+        let hash = invite::hash(link_dial.secret.reveal());
         let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link {
                 other,
                 terms: terms.clone(),
-                role: Role::Calls(lasting),
+                role: Role::Calls(link_dial),
                 since_ms,
             }),
             theirs: definitions(&theirs),
             invite: None,
             is_new_there: theirs.values().all(|stock| !stock.is_linked),
         });
-        // The other site changes only if this one can follow.
+
+        // Apply the command to a copy first, so that the other site changes only if this one can
+        // follow.
         State::clone(&self.control.state()).apply(command.clone())?;
-        self.check_contents(&mut line, &terms, [&mine, &theirs], asked.merge)
+        self.check_contents(&mut line, &terms, [&local_buckets, &theirs], request.merge)
             .await?;
+
         let is_new = state.site_link().is_none();
         line.call(Call::Accept {
             hash,
-            theirs: definitions(&mine),
+            theirs: definitions(&local_buckets),
             is_new,
         })
         .await?;
+
         self.control.submit(caller, command).await.map(drop)
     }
 
     /// Refuses the first bucket that the link would damage.
     async fn check_contents(
         &self,
-        line: &mut Line<'_>,
+        line: &mut SiteConnection<'_>,
         terms: &Terms,
-        [mine, theirs]: [&BTreeMap<String, OfferedBucket>; 2],
+        [local_buckets, theirs]: [&BTreeMap<String, OfferedBucket>; 2],
         merge: bool,
     ) -> Result<(), NodeError> {
         let is_linked = |name: &String| {
-            [mine, theirs]
+            [local_buckets, theirs]
                 .iter()
                 .all(|site| site.get(name).is_some_and(|it| it.is_linked))
         };
-        for name in mine
+
+        for name in local_buckets
             .keys()
             .chain(theirs.keys())
             .filter(|name| !is_linked(name))
             .collect::<BTreeSet<_>>()
         {
-            let here = if mine.contains_key(name) {
+            let local = if local_buckets.contains_key(name) {
                 self.contents(name).await?
             } else {
                 Contents::default()
             };
-            // A held app asks before it starts.
+
+            // An app that is held needs no check, because it starts only after a confirmation.
             let state = self.control.state();
             let may_overwrite = !merge
                 && !state.sections.app_site.is_held
                 && state.may_overwrite_other_site(terms, name);
-            let matters = |stock: &OfferedBucket| {
-                stock.definition.kind == Kind::Map || !here.is_empty() || may_overwrite
+            let needs_survey = |stock: &OfferedBucket| {
+                stock.definition.kind == Kind::Map || !local.is_empty() || may_overwrite
             };
-            let there = if theirs.get(name).is_some_and(matters) {
-                let Reply::Contents(there) = line.call(Call::Survey(name.clone())).await? else {
+            let remote = if theirs.get(name).is_some_and(needs_survey) {
+                let Reply::Contents(remote) = line.call(Call::Survey(name.clone())).await? else {
                     return Err(unexpected());
                 };
-                there
+
+                remote
             } else {
                 Contents::default()
             };
-            if let Some(obstacle) = first_link::obstacle(here, there)
-                .filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
+            if let Some(obstacle) = first_link::obstacle(local, remote)
+                && (!merge || obstacle != Obstacle::ValuesOnBoth)
             {
                 return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
             }
-            if may_overwrite && there.values {
+
+            if may_overwrite && remote.values {
                 let why = format!(
                     "this site's objects come from a backup, so their puts can overwrite newer values of bucket \
                      `{name}` on the other site; advance their counters, then add `--merge`"
@@ -280,19 +303,20 @@ impl SiteService {
         self.keys
             .visit_objects(bucket.id, whole_range(), 1, note)
             .await?;
+
         if keys >= SURVEYED_KEYS_MAX {
             contents.assume_more(kind);
         }
         Ok(contents)
     }
 
-    /// The connection that the other site accepts, its terms as this site sees them, and its
-    /// buckets.
+    /// Returns the connection that the other site accepts, its terms as this site sees them, and
+    /// its buckets.
     async fn fetch_offer<'s>(
         &self,
-        invited: Line<'s>,
-        linked: Line<'s>,
-    ) -> Result<(Line<'s>, Terms, BTreeMap<String, OfferedBucket>), NodeError> {
+        invited: SiteConnection<'s>,
+        linked: SiteConnection<'s>,
+    ) -> Result<(SiteConnection<'s>, Terms, BTreeMap<String, OfferedBucket>), NodeError> {
         for mut line in [invited, linked] {
             match line.call(Call::Offer).await {
                 Ok(Reply::Offer { terms, stock }) => return Ok((line, terms.reversed(), stock)),
@@ -301,13 +325,14 @@ impl SiteService {
                 Err(error) => return Err(error),
             }
         }
+
         Err(failed(
             "the invite is used, replaced, revoked or expired; make another with `ringfort site invite`",
         ))
     }
 
-    /// Those buckets of a link that this site has.
-    pub(super) fn stock(
+    /// Returns those buckets of a link that this site has.
+    pub(super) fn offered_buckets(
         &self,
         terms: &Terms,
     ) -> Result<BTreeMap<String, OfferedBucket>, NodeError> {
@@ -337,10 +362,12 @@ impl SiteService {
     /// changes wait, unless `accept_loss` is set.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
+
         // The command itself refuses where there is nothing to remove.
         if *self.control.state().sections.site != Site::default() {
             caller.check(Need::Data)?;
         }
+
         if !accept_loss
             && self
                 .current_link()
@@ -353,6 +380,7 @@ impl SiteService {
                 return Err(Reason::Conflict.because(why).into());
             }
         }
+
         self.control
             .submit(caller, Command::Site(SiteCommand::Remove))
             .await
@@ -367,6 +395,7 @@ impl SiteService {
                 .because("this site only receives; run the copy on the other site")
                 .into());
         }
+
         let command = Command::Sink(sink::SinkCommand::Copy {
             name: SITE.to_owned(),
         });

@@ -24,15 +24,15 @@ use ringfort_proto::site::exchange::{self, ChangedKey, Floors, KEYS_MAX, Parcel}
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// Keys that are read or logged at a time.
-const AT_ONCE: usize = 32;
+/// The most keys that are read or logged concurrently.
+const CONCURRENCY_MAX: usize = 32;
 /// How often an empty log is polled.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long [`SiteService::next_batch`] waits for a change.
-const WAIT: Duration = Duration::from_secs(3);
+const BATCH_WAIT: Duration = Duration::from_secs(3);
 /// [`SiteService::pack`] begins no further read after this time, so that its caller does not give
 /// up.
-const PACK_WITHIN: Duration = Duration::from_secs(5);
+const PACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Leased entries of the log.
 pub(super) struct Batch {
@@ -43,44 +43,44 @@ pub(super) struct Batch {
 
 /// Keys that cannot be transferred now, with the first cause.
 #[derive(Default)]
-pub(super) struct Stuck {
+pub(super) struct StuckKeys {
     pub(super) keys: Vec<ChangedKey>,
     pub(super) error: Option<NodeError>,
 }
 
-impl Stuck {
+impl StuckKeys {
     pub(super) fn add(&mut self, keys: impl IntoIterator<Item = ChangedKey>, error: NodeError) {
         self.keys.extend(keys);
         self.error.get_or_insert(error);
     }
 
     pub(super) fn join(&mut self, other: Self) {
-        other
-            .error
-            .into_iter()
-            .for_each(|error| self.add([], error));
+        if let Some(error) = other.error {
+            self.add([], error);
+        }
         self.keys.extend(other.keys);
     }
 }
 
-pub(super) struct Packed {
+pub(super) struct PackedParcel {
     pub(super) parcel: Parcel,
     /// The keys that did not fit.
     pub(super) rest: Vec<ChangedKey>,
-    pub(super) stuck: Stuck,
+    pub(super) stuck: StuckKeys,
 }
 
 #[derive(Default)]
-pub(super) struct Unpacked {
+pub(super) struct UnpackedParcel {
     pub(super) merged: usize,
     /// The keys that must be read again.
     pub(super) again: Vec<ChangedKey>,
-    pub(super) stuck: Stuck,
+    pub(super) stuck: StuckKeys,
 }
 
-impl Unpacked {
-    /// The keys that the sender must send again. It gets the error when only stuck keys are left.
-    pub(super) fn for_the_sender(self) -> Result<Vec<ChangedKey>, NodeError> {
+impl UnpackedParcel {
+    /// Returns the keys that the sender must send again, or the error if the parcel had only stuck
+    /// keys.
+    pub(super) fn into_keys_to_resend(self) -> Result<Vec<ChangedKey>, NodeError> {
         match self.stuck.error {
             Some(error) if self.merged == 0 && self.again.is_empty() => Err(error),
             Some(_) | None => Ok([self.again, self.stuck.keys].concat()),
@@ -88,21 +88,22 @@ impl Unpacked {
     }
 }
 
-/// The bucket and index key of a key that the link covers.
+/// Returns the bucket and index key of a key. Fails unless the link covers its bucket.
 fn locate<'v>(
     view: &'v View,
     terms: &Terms,
-    wanted: &ChangedKey,
+    changed_key: &ChangedKey,
 ) -> Result<(&'v Bucket, IndexKey), NodeError> {
-    if !terms.buckets.contains(&wanted.bucket) {
+    if !terms.buckets.contains(&changed_key.bucket) {
         return Err(NodeError::Forbidden(
             "a bucket is linked on one site only; link again".to_owned(),
         ));
     }
-    let bucket = view.named(&wanted.bucket)?;
+
+    let bucket = view.named(&changed_key.bucket)?;
     Ok((
         bucket,
-        IndexKey::new(bucket.id, &Key::new(wanted.key.0.to_vec())?),
+        IndexKey::new(bucket.id, &Key::new(changed_key.key.0.to_vec())?),
     ))
 }
 
@@ -117,18 +118,20 @@ impl SiteService {
         }
     }
 
-    /// The next batch with its keys. It waits a moment for one.
+    /// Leases the next batch, and waits up to [`BATCH_WAIT`] for one.
     pub(super) async fn next_batch(
         &self,
         lease: Duration,
-        pace: BatchSizer,
+        sizer: BatchSizer,
     ) -> Result<Option<Batch>, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
+
         loop {
             let taken = self
                 .sinks
-                .take(SITE, pace.entries_max(), pace.bytes_max(), lease)
+                .take(SITE, sizer.entries_max(), sizer.bytes_max(), lease)
                 .await?;
+
             if let Some(name) = taken.batch {
                 let entries = taken.changes.len();
                 let keys = ChangedKey::of(
@@ -143,16 +146,18 @@ impl SiteService {
                     keys,
                 }));
             }
-            if began.elapsed() >= WAIT || self.stopping.has_begun() {
+
+            if started_at.elapsed() >= BATCH_WAIT || self.stopping.has_begun() {
                 return Ok(None);
             }
-            tokio::time::sleep(POLL).await;
+
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     pub(super) async fn confirm(&self, batch: &str) -> Result<(), NodeError> {
         match self.sinks.done(SITE, batch, Vec::new()).await {
-            // A machine has forgotten the batch, and its changes come again.
+            // A machine has lost the batch's lease, so its changes will be delivered again.
             Err(NodeError::Control(Refused::Rejected { .. })) => Ok(()),
             done => done,
         }
@@ -162,7 +167,7 @@ impl SiteService {
     pub(super) async fn withhold(&self, batch: &str, keys: &[ChangedKey]) -> Result<(), NodeError> {
         let keys: Vec<_> = keys
             .iter()
-            .map(|wanted| (wanted.bucket.as_str(), &wanted.key))
+            .map(|changed_key| (changed_key.bucket.as_str(), &changed_key.key))
             .collect();
         if keys.is_empty() {
             Ok(())
@@ -171,52 +176,53 @@ impl SiteService {
         }
     }
 
-    async fn read_wanted(
+    async fn read_changed_key(
         &self,
         view: &View,
         terms: &Terms,
-        wanted: ChangedKey,
+        changed_key: ChangedKey,
     ) -> (ChangedKey, Result<Option<Arc<Object>>, NodeError>) {
-        let read = match locate(view, terms, &wanted) {
+        let read = match locate(view, terms, &changed_key) {
             Ok((bucket, key)) => {
                 self.keys
-                    .read_acknowledged(bucket, &key, &wanted.dots)
+                    .read_acknowledged(bucket, &key, &changed_key.dots)
                     .await
             }
             Err(error) => Err(error),
         };
-        (wanted, read)
+        (changed_key, read)
     }
 
-    /// The current objects of as many keys as fit a parcel, for a site that takes `level`.
+    /// Reads the current objects of as many keys as fit a parcel, for a site that accepts `level`.
     pub(super) async fn pack(
         &self,
         terms: &Terms,
         level: Level,
-        mut wanted: Vec<ChangedKey>,
-        pace: BatchSizer,
-    ) -> Packed {
+        mut keys: Vec<ChangedKey>,
+        sizer: BatchSizer,
+    ) -> PackedParcel {
         let view = self.control.view();
-        let began = time::mono();
-        let mut reads = stream::iter(wanted.clone())
-            .map(|one| self.read_wanted(&view, terms, one))
-            .buffered(AT_ONCE);
+        let started_at = time::mono();
+        let mut reads = stream::iter(keys.clone())
+            .map(|changed_key| self.read_changed_key(&view, terms, changed_key))
+            .buffered(CONCURRENCY_MAX);
+
         let mut objects = Vec::new();
-        let mut stuck = Stuck::default();
+        let mut stuck = StuckKeys::default();
         let mut count = 0;
         let mut bytes = 0;
-        while bytes < pace.bytes_max()
+        while bytes < sizer.bytes_max()
             && count < KEYS_MAX
-            && began.elapsed() < PACK_WITHIN
-            && let Some((one, read)) = reads.next().await
+            && started_at.elapsed() < PACK_TIMEOUT
+            && let Some((changed_key, read)) = reads.next().await
         {
             count += 1;
             match read {
                 Ok(Some(object)) => {
-                    bytes += one.key.0.len() + object.approx_size();
+                    bytes += changed_key.key.0.len() + object.approx_size();
                     let object = Arc::unwrap_or_clone(object);
                     objects.push((
-                        one,
+                        changed_key,
                         if level >= Level::FOUR {
                             object
                         } else {
@@ -225,33 +231,40 @@ impl SiteService {
                     ));
                 }
                 Ok(None) => {}
-                Err(error) => stuck.add([one], error),
+                Err(error) => stuck.add([changed_key], error),
             }
         }
+
         self.sent.fetch_add(objects.len() as u64, Ordering::Relaxed);
-        Packed {
+        PackedParcel {
             parcel: Parcel {
                 objects,
                 steady_ms: SteadyTime::now().as_millis(),
             },
-            rest: wanted.split_off(count),
+            rest: keys.split_off(count),
             stuck,
         }
     }
 
     /// Merges a parcel that was read after this site had `floors`.
-    pub(super) async fn unpack(&self, terms: &Terms, floors: &Floors, parcel: Parcel) -> Unpacked {
+    pub(super) async fn unpack(
+        &self,
+        terms: &Terms,
+        floors: &Floors,
+        parcel: Parcel,
+    ) -> UnpackedParcel {
         let view = &*self.control.view();
-        let mut unpacked = Unpacked::default();
+        let mut unpacked = UnpackedParcel::default();
         let mut admitted = Vec::new();
-        for (wanted, mut object) in parcel.objects {
+        for (changed_key, mut object) in parcel.objects {
             object.rebase(parcel.steady_ms, SteadyTime::now().as_millis());
-            match self.admit(view, terms, floors, &wanted, object) {
-                Ok(Some(foreign)) => admitted.push((wanted, foreign)),
-                Ok(None) => unpacked.again.push(wanted),
-                Err(error) => unpacked.stuck.add([wanted], error),
+            match self.admit(view, terms, floors, &changed_key, object) {
+                Ok(Some(foreign)) => admitted.push((changed_key, foreign)),
+                Ok(None) => unpacked.again.push(changed_key),
+                Err(error) => unpacked.stuck.add([changed_key], error),
             }
         }
+
         // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing
         // new to log.
         let logged = self
@@ -262,16 +275,18 @@ impl SiteService {
                 &mut unpacked.stuck,
             )
             .await;
+
         let (keys, all): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
         let outcomes = self.keys.absorb(view, &all).await;
         let mut held = Vec::new();
-        for ((wanted, foreign), outcome) in keys.into_iter().zip(all).zip(outcomes) {
+        for ((changed_key, foreign), outcome) in keys.into_iter().zip(all).zip(outcomes) {
             match outcome {
-                Ok(true) => held.push((wanted, foreign)),
-                Ok(false) => unpacked.again.push(wanted),
-                Err(error) => unpacked.stuck.add([wanted], error),
+                Ok(true) => held.push((changed_key, foreign)),
+                Ok(false) => unpacked.again.push(changed_key),
+                Err(error) => unpacked.stuck.add([changed_key], error),
             }
         }
+
         // Records of a map are logged after the merge, because a sink reads them when it delivers.
         // Each try logs them.
         unpacked.merged = self
@@ -288,22 +303,25 @@ impl SiteService {
         unpacked
     }
 
-    /// None if the object was read before a purge or a new layout here.
+    /// Checks an object from the other site. Returns `None` if it was read before this site's last
+    /// purge or change of layout.
     fn admit(
         &self,
         view: &View,
         terms: &Terms,
         floors: &Floors,
-        wanted: &ChangedKey,
+        changed_key: &ChangedKey,
         object: Object,
     ) -> Result<Option<Foreign>, NodeError> {
-        let (bucket, key) = locate(view, terms, wanted)?;
+        let (bucket, key) = locate(view, terms, changed_key)?;
         if !exchange::is_sound(&object, bucket.definition.kind) {
             return Err(invalid("parcel", "an object is malformed"));
         }
+
         if object.live(0).next().is_some() {
             self.disk.check_space()?;
         }
+
         let partition = key.partition();
         let floor = floors.of(partition, view.assignment(partition).epoch);
         Ok(floor
@@ -318,22 +336,23 @@ impl SiteService {
         view: &View,
         all: Vec<(ChangedKey, Foreign)>,
         is_due: fn(&Object) -> bool,
-        stuck: &mut Stuck,
+        stuck: &mut StuckKeys,
     ) -> Vec<(ChangedKey, Foreign)> {
-        let log = |(wanted, foreign): (ChangedKey, Foreign)| async move {
+        let log = |(changed_key, foreign): (ChangedKey, Foreign)| async move {
             let logged = if is_due(&foreign.object) {
-                self.log_for_sinks(view, &wanted, &foreign).await
+                self.log_for_sinks(view, &changed_key, &foreign).await
             } else {
                 Ok(())
             };
-            (wanted, foreign, logged)
+            (changed_key, foreign, logged)
         };
-        let mut logs = stream::iter(all).map(log).buffer_unordered(AT_ONCE);
+
+        let mut logs = stream::iter(all).map(log).buffer_unordered(CONCURRENCY_MAX);
         let mut passed = Vec::new();
-        while let Some((wanted, foreign, logged)) = logs.next().await {
+        while let Some((changed_key, foreign, logged)) = logs.next().await {
             match logged {
-                Ok(()) => passed.push((wanted, foreign)),
-                Err(error) => stuck.add([wanted], error),
+                Ok(()) => passed.push((changed_key, foreign)),
+                Err(error) => stuck.add([changed_key], error),
             }
         }
         passed
@@ -342,30 +361,33 @@ impl SiteService {
     async fn log_for_sinks(
         &self,
         view: &View,
-        wanted: &ChangedKey,
+        changed_key: &ChangedKey,
         foreign: &Foreign,
     ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();
-        if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&wanted.bucket)) {
+        if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&changed_key.bucket)) {
             return Ok(());
         }
-        let bucket = view.named(&wanted.bucket)?;
+
+        let bucket = view.named(&changed_key.bucket)?;
         if let Some(top) = map::top(&foreign.object) {
             let change = Change::of_record(
-                wanted.key.clone(),
+                changed_key.key.clone(),
                 top,
                 Cause::Site,
                 WallTime::now().as_millis(),
             );
             return self.keys.log_entry(view, bucket.id, change).await;
         }
+
         let held = self
             .keys
             .read_acknowledged(bucket, &foreign.key, &[])
             .await?
             .unwrap_or_default();
+
         for change in exchange::changes(
-            &wanted.key,
+            &changed_key.key,
             &held,
             &foreign.object,
             bucket.definition.kind,

@@ -13,10 +13,12 @@ use ringfort_proto::site::Direction;
 pub struct InviteRequest {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// As the inviting site sees it. Null: both, or that of the present link.
+    /// The direction as the inviting site sees it. Null means both directions, or that of the
+    /// existing link.
     #[serde(default)]
     pub direction: Option<Direction>,
-    /// Where the other site reaches this one. Empty: the addresses of all machines.
+    /// The addresses at which the other site reaches this one. If empty, the addresses of all
+    /// machines are used.
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
@@ -47,7 +49,7 @@ pub struct LinkRequest {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
     pub direction: Direction,
-    /// Replace those in the invite.
+    /// Addresses to use in place of those in the invite.
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
@@ -83,21 +85,22 @@ pub struct LinkView {
     pub direction: Direction,
     #[schemars(transform = schema::time)]
     pub since: String,
-    /// Empty on the site that is called.
+    /// The addresses of the other site. Empty on the site that is called.
     pub addresses: Vec<String>,
     /// `connecting`, `failing`, `copying`, `sending` or `idle`.
     #[schemars(transform = schema::one_of(&["connecting", "failing", "copying", "sending", "idle"]))]
     pub state: String,
-    /// Null if this site only receives.
+    /// The changes that wait for the other site. Null if this site only receives.
     pub outgoing: Option<Backlog>,
-    /// As the other site last reported it. Null if this site only sends, or has had no report.
+    /// The changes that wait for this site, as the other site last reported them. Null if this site
+    /// only sends, or has had no report.
     pub incoming: Option<Backlog>,
     /// Parked changes of the link's sink. It stays 0, because the other site rejects no single
     /// change.
     pub parked: u64,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
-    /// It stays when the link works again.
+    /// The last error, which is kept after the link works again.
     pub last_error: Option<String>,
     #[schemars(transform = schema::time)]
     pub last_error_at: Option<String>,
@@ -126,13 +129,13 @@ pub struct BucketComparison {
     pub keys_here: u64,
     pub keys_there: u64,
     pub differing: u64,
-    /// The first ten.
+    /// The first ten differences.
     pub examples: Vec<Difference>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Difference {
-    /// Percent-encoded if it is not UTF-8.
+    /// The key, percent-encoded if it is not UTF-8.
     pub key: String,
     /// `only here`, `only there` or `other version`.
     #[schemars(transform = schema::one_of(&["only here", "only there", "other version"]))]

@@ -28,19 +28,19 @@ use ringfort_transfer::import::text::Encoding;
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// How long a server may send nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough of a file's beginning to tell its format, also through gzip.
+/// The bytes of a file's beginning that are kept to detect its format, also through gzip.
 const HEAD_BYTES: usize = 64 * 1024;
-const PIECE_BYTES: u64 = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
-const PIECES_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 4;
 /// A longer ETag is not kept. The hash then detects an unchanged file.
 const ETAG_BYTES_MAX: usize = 256;
 
-type PieceSender = mpsc::Sender<io::Result<Bytes>>;
+type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
 
 /// What was learned about a file while it was copied.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(super) struct FileFacts {
     pub(super) head: Vec<u8>,
     pub(super) etag: Option<String>,
     /// The `charset` of the server's `Content-Type`.
@@ -51,17 +51,17 @@ pub(super) struct Facts {
     sum: Running,
 }
 
-impl Facts {
-    fn add(&mut self, piece: &[u8]) -> Result<(), Failure> {
+impl FileFacts {
+    fn add(&mut self, chunk: &[u8]) -> Result<(), Failure> {
         self.head
-            .extend(piece.iter().take(HEAD_BYTES - self.head.len()));
-        self.last = piece
+            .extend(chunk.iter().take(HEAD_BYTES - self.head.len()));
+        self.last = chunk
             .iter()
             .copied()
             .rfind(|byte| *byte != 0)
             .unwrap_or(self.last);
-        self.sum.add(piece);
-        self.bytes += piece.len() as u64;
+        self.sum.add(chunk);
+        self.bytes += chunk.len() as u64;
         check_size(self.bytes)
     }
 
@@ -69,7 +69,7 @@ impl Facts {
         self.sum.sum()
     }
 
-    /// None for gzip and workbooks, whose readers notice a missing end themselves.
+    /// Returns `None` for gzip and workbooks, whose readers detect a missing end themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::advice(&self.head)
             .is_none()
@@ -92,7 +92,7 @@ fn unreachable(reason: impl ToString) -> Failure {
     Failure::new(ImportFailure::Unreachable, reason)
 }
 
-/// Whether this machine's configuration lets a source read from there.
+/// Fails unless this machine's configuration lets a source read from its URL or path.
 pub(super) fn check_allowed(definition: &Definition, settings: &Settings) -> Result<(), String> {
     match definition.origin() {
         Some(_) => Endpoint::new(&definition.from, &settings.may_call).map(drop),
@@ -100,7 +100,7 @@ pub(super) fn check_allowed(definition: &Definition, settings: &Settings) -> Res
     }
 }
 
-/// `import_dir`, and the file's path in it. Links are not resolved yet.
+/// Returns `import_dir` and the file's path in it. Symbolic links are not resolved yet.
 fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
     let dir = settings
         .import_dir
@@ -128,26 +128,27 @@ pub(super) async fn fetch(
     etag: Option<&str>,
     settings: &Settings,
     disk: &DataDisk,
-) -> Result<Option<(File, Facts)>, Failure> {
-    let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+) -> Result<Option<(File, FileFacts)>, Failure> {
+    let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     let read = async move {
         if source.definition.origin().is_some() {
-            return download(source, etag, settings, to).await;
+            return download(source, etag, settings, sender).await;
         }
+
         let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable)?;
         worker::block("reading the file of a source", move || {
-            Ok(copy(&dir, &path, &to))
+            Ok(copy(&dir, &path, &sender))
         })
         .await?
         .map(Some)
     };
-    let (facts, file) = tokio::join!(read, disk.spool_to_file(pieces));
+    let (facts, file) = tokio::join!(read, disk.spool_to_file(chunks));
     let file = file?;
     Ok(facts?.map(|facts| (file, facts)))
 }
 
-/// The server's answer, after its redirects. The secret goes only to the source's own scheme, host
-/// and port.
+/// Returns the server's response after its redirects. The secret goes only to the source's own
+/// scheme, host and port.
 async fn request(
     source: &Source,
     etag: Option<&str>,
@@ -161,6 +162,7 @@ async fn request(
         if !call::is_redirect(&response) {
             return Ok(response);
         }
+
         // The message quotes only the host of `Location`, because its path or query may be a
         // secret.
         let refused = |why: &str| {
@@ -173,9 +175,13 @@ async fn request(
         let next = endpoint
             .redirect_target(&url, &settings.may_call)
             .map_err(|why| refused(&why))?;
-        secret = secret.filter(|_| next.has_origin_of(&endpoint));
+        if !next.has_origin_of(&endpoint) {
+            secret = None;
+        }
+
         endpoint = next;
     }
+
     Err(Failure::new(
         ImportFailure::Denied,
         format!("the server redirects more than {REDIRECTS_MAX} times"),
@@ -201,6 +207,7 @@ async fn get(
         .connect(endpoint)
         .await
         .map_err(|error| Failure::public(ImportFailure::Unreachable, error.to_string()))?;
+
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
     if let Some(secret) = secret {
@@ -213,13 +220,15 @@ async fn get(
             },
         ));
     }
+
     let response = timeout(
         STALL_TIMEOUT,
         endpoint.request(stream, Method::GET, &headers, Bytes::new()),
     )
     .await;
+
     response
-        .map_err(|_late| Failure::public(ImportFailure::Unreachable, stalled()))?
+        .map_err(|_timed_out| Failure::public(ImportFailure::Unreachable, stalled()))?
         .map_err(unreachable)
 }
 
@@ -227,16 +236,16 @@ fn stalled() -> String {
     format!("the server sent nothing for {} s", STALL_TIMEOUT.as_secs())
 }
 
-/// Does not quote the body, which may repeat the secret.
+/// Makes the failure for a status. It does not quote the body, which may repeat the secret.
 fn refusal(status: StatusCode) -> Failure {
-    let says = format!("the server answers {status}");
+    let message = format!("the server answers {status}");
     match status.as_u16() {
-        404 | 408 | 429 | 500.. => Failure::public(ImportFailure::Unreachable, says),
+        404 | 408 | 429 | 500.. => Failure::public(ImportFailure::Unreachable, message),
         401 | 403 => Failure::public(
             ImportFailure::Denied,
-            format!("{says}; check the source's secret"),
+            format!("{message}; check the source's secret"),
         ),
-        _ => Failure::public(ImportFailure::Denied, says),
+        _ => Failure::public(ImportFailure::Denied, message),
     }
 }
 
@@ -244,8 +253,8 @@ async fn download(
     source: &Source,
     etag: Option<&str>,
     settings: &Settings,
-    to: PieceSender,
-) -> Result<Option<Facts>, Failure> {
+    sender: ChunkSender,
+) -> Result<Option<FileFacts>, Failure> {
     let mut response = request(source, etag, settings).await?;
     match response.head.status {
         StatusCode::OK => {}
@@ -258,12 +267,14 @@ async fn download(
             });
         }
     }
+
     if !response.is_delimited() {
         return Err(Failure::new(
             ImportFailure::NoLength,
             "let it send Content-Length or chunks",
         ));
     }
+
     let text = |name| {
         response
             .head
@@ -279,26 +290,29 @@ async fn download(
     let etag = text(header::ETAG)
         .filter(|etag| etag.len() <= ETAG_BYTES_MAX)
         .map(str::to_owned);
-    let mut facts = Facts {
+
+    let mut facts = FileFacts {
         etag,
         charset: text(header::CONTENT_TYPE).and_then(charset),
-        ..Facts::default()
+        ..FileFacts::default()
     };
+
     loop {
-        let piece = timeout(STALL_TIMEOUT, response.next_chunk())
+        let chunk = timeout(STALL_TIMEOUT, response.next_chunk())
             .await
-            .unwrap_or_else(|_late| Err(stalled()));
+            .unwrap_or_else(|_timed_out| Err(stalled()));
         let cut = |reason| {
             Failure::new(
                 ImportFailure::CutOff,
                 format!("after {} bytes: {reason}", facts.bytes),
             )
         };
-        let Some(piece) = piece.map_err(cut)? else {
+        let Some(chunk) = chunk.map_err(cut)? else {
             return Ok(Some(facts));
         };
-        facts.add(&piece)?;
-        to.send(Ok(piece)).await.map_err(|_full| not_kept())?;
+
+        facts.add(&chunk)?;
+        sender.send(Ok(chunk)).await.map_err(|_full| not_kept())?;
     }
 }
 
@@ -306,8 +320,8 @@ fn not_kept() -> Failure {
     Failure::new(ImportFailure::NotReady, "the file cannot be kept")
 }
 
-/// Blocks.
-fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
+/// Copies a local file, and fails if it changes meanwhile. This function blocks.
+fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, Failure> {
     let failed = |error: io::Error| Failure {
         summary: Some(format!("reading the file fails: {}", error.kind())),
         ..unreachable(format!("{}: {error}", path.display()))
@@ -316,6 +330,7 @@ fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
     if !real.starts_with(dir.canonicalize().map_err(failed)?) {
         return Err(Failure::new(ImportFailure::Unreadable, outside(dir)));
     }
+
     // Opening a named pipe would wait for a writer.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = File::options()
@@ -330,22 +345,27 @@ fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
             format!("{} is not a regular file", path.display()),
         ));
     }
+
     check_size(before.len())?;
-    let mut facts = Facts::default();
+
+    let mut facts = FileFacts::default();
     loop {
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         if (&file)
-            .take(PIECE_BYTES)
-            .read_to_end(&mut piece)
+            .take(CHUNK_BYTES)
+            .read_to_end(&mut chunk)
             .map_err(failed)?
             == 0
         {
             break;
         }
-        facts.add(&piece)?;
-        to.blocking_send(Ok(piece.into()))
+
+        facts.add(&chunk)?;
+        sender
+            .blocking_send(Ok(chunk.into()))
             .map_err(|_full| not_kept())?;
     }
+
     let after = file.metadata().map_err(failed)?;
     if [facts.bytes, after.len()] != [before.len(); 2]
         || after.modified().ok() != before.modified().ok()
@@ -368,19 +388,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rows.csv");
         std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
-        let (to, mut pieces) = mpsc::channel(1);
+        let (sender, mut chunks) = mpsc::channel(1);
         let copied = std::thread::scope(|scope| {
             let dir = dir.path();
             let path = &path;
-            let copying = scope.spawn(move || copy(dir, path, &to));
-            assert!(pieces.blocking_recv().is_some());
+            let copying = scope.spawn(move || copy(dir, path, &sender));
+            assert!(chunks.blocking_recv().is_some());
             File::options()
                 .append(true)
                 .open(path)
                 .unwrap()
                 .write_all(b"more")
                 .unwrap();
-            while pieces.blocking_recv().is_some() {}
+            while chunks.blocking_recv().is_some() {}
             copying.join().unwrap()
         });
         assert!(

@@ -18,7 +18,7 @@ use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Sources that the alarm names.
+/// The most sources that the alarm names.
 const NAMED_MAX: usize = 5;
 
 pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<ImportFailure> {
@@ -144,22 +144,22 @@ impl Subsystem for Sources {
         }
     }
 
-    /// Without the URLs and paths of the files.
+    /// The bundle omits the URLs and paths of the files.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sources", async {
-            let run = |it: SourceRunView| {
+            let run = |run: SourceRunView| {
                 json!({
-                    "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(),
-                    "columns": it.columns, "failure": it.failure,
+                    "at": run.tick, "by": run.by, "verdict": run.outcome, "what": run.counts.to_string(),
+                    "columns": run.columns, "failure": run.failure,
                 })
             };
-            let source = |it: SourceView| {
-                let runs: Vec<Value> = it.runs.into_iter().map(run).collect();
-                let kind = it.definition.mode;
-                let schedule = it.schedule;
+            let source = |source: SourceView| {
+                let runs: Vec<Value> = source.runs.into_iter().map(run).collect();
+                let kind = source.definition.mode;
+                let schedule = source.schedule;
                 json!({
-                    "name": it.name, "kind": kind, "bucket": it.definition.bucket, "schedule": schedule,
-                    "state": it.state, "failure": it.failure, "runs": runs,
+                    "name": source.name, "kind": kind, "bucket": source.definition.bucket, "schedule": schedule,
+                    "state": source.state, "failure": source.failure, "runs": runs,
                 })
             };
             json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })

@@ -22,14 +22,14 @@ use ringfort_transfer::import::storing::{ImportWriter, Progress};
 use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 
 /// Walks the keys that a file lacks.
-pub(super) struct Vanished<'f> {
+pub(super) struct VanishedKeys<'f> {
     walk: Walk,
     file: &'f FileKeys,
-    /// All live keys that the walk has passed.
+    /// The number of live keys that the walk has passed.
     pub(super) keys: u64,
 }
 
-impl<'f> Vanished<'f> {
+impl<'f> VanishedKeys<'f> {
     pub(super) async fn new(
         imports: &Imports,
         bucket: &Bucket,
@@ -40,7 +40,7 @@ impl<'f> Vanished<'f> {
             after: Vec::new(),
             way: Way::Forward,
         };
-        let turn = Arc::new(imports.permits.wait_for_list_permit().await?);
+        let permit = Arc::new(imports.permits.wait_for_list_permit().await?);
         Ok(Self {
             walk: Walk::new(
                 &imports.keys,
@@ -48,17 +48,18 @@ impl<'f> Vanished<'f> {
                 range,
                 Depth::Brief,
                 ROWS_MAX,
-                turn,
+                permit,
             ),
             file,
             keys: 0,
         })
     }
 
-    /// None after the last one.
+    /// Returns the next page of keys that the file lacks, or `None` after the last one.
     pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, NodeError> {
         let mut page = Vec::new();
         let wall_ms = WallTime::now().as_millis();
+
         while page.len() < LIST_PAGE_MAX {
             match self.walk.ready() {
                 Ready::Entry(entry) if entry.live(wall_ms).is_none() => {}
@@ -72,6 +73,7 @@ impl<'f> Vanished<'f> {
                 Ready::End => break,
             }
         }
+
         Ok(Some(page).filter(|page| !page.is_empty()))
     }
 }
@@ -83,10 +85,10 @@ pub(super) async fn remove(
     keys: Vec<Key>,
     lease: LeaseWatch,
 ) -> Result<u64, NodeError> {
-    let (to, mut told) = mpsc::channel(1);
-    let progress = Progress::new(to, keys.len() as u64);
+    let (sender, mut progress_updates) = mpsc::channel(1);
+    let progress = Progress::new(sender, keys.len() as u64);
     let report = ImportReport::default();
-    let mut storing = ImportWriter::new(
+    let mut writer = ImportWriter::new(
         imports.keys.clone(),
         bucket.clone(),
         ExistingRow::Replace,
@@ -96,7 +98,7 @@ pub(super) async fn remove(
     .with_lease(Some(lease));
     let removed = worker::block("removing vanished rows", move || {
         for key in keys {
-            storing.import_entry(
+            writer.import_entry(
                 0,
                 Entry {
                     key,
@@ -105,10 +107,11 @@ pub(super) async fn remove(
                 &String::new,
             )?;
         }
-        storing.finish()
+
+        writer.finish()
     });
-    let listen = async { while told.recv().await.is_some() {} };
-    match tokio::join!(removed, listen).0 {
+    let drain_progress = async { while progress_updates.recv().await.is_some() {} };
+    match tokio::join!(removed, drain_progress).0 {
         Ok(report) => Ok(report.stored),
         // A removed key has no line in the file.
         Err(NodeError::Interrupted { source, .. }) => Err(*source),

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::sources::fetch::Facts;
-use crate::sources::mirror::Vanished;
+use crate::sources::fetch::FileFacts;
+use crate::sources::mirror::VanishedKeys;
 use crate::sources::{Sources, fetch, mirror};
 use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
@@ -33,16 +33,16 @@ use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
 use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile};
 
-/// The control state keeps one with each run.
+/// The longest detail of a run. The control state keeps a detail with each run.
 const DETAIL_BYTES_MAX: usize = 500;
 
 pub(super) struct Failure {
     pub(super) trouble: ImportFailure,
-    /// May quote the file.
+    /// The full error, which may quote the file.
     pub(super) detail: String,
     /// What `detail` adds to `trouble`, without the file's content or path.
     pub(super) summary: Option<String>,
-    /// How long the server wants no further request.
+    /// The pause that the server requests before the next request.
     pub(super) retry_after: Duration,
 }
 
@@ -56,7 +56,8 @@ impl Failure {
         }
     }
 
-    /// For a `detail` that quotes neither the file nor its path.
+    /// Makes a failure whose `detail` quotes neither the file nor its path, so that it can serve as
+    /// the summary.
     pub(super) fn public(trouble: ImportFailure, detail: String) -> Self {
         Self {
             summary: Some(detail.clone()),
@@ -69,7 +70,7 @@ impl Failure {
     }
 }
 
-/// For errors before the first write.
+/// This conversion is for errors before the first write. Later ones use [`Failure::interrupted`].
 impl From<NodeError> for Failure {
     fn from(error: NodeError) -> Self {
         Self::new(
@@ -92,7 +93,7 @@ impl From<FileRefusal> for Failure {
     }
 }
 
-/// A try, with what it will report.
+/// One try of a source, with what it will report.
 struct Attempt<'a> {
     sources: &'a Sources,
     name: &'a str,
@@ -105,11 +106,12 @@ struct Attempt<'a> {
 }
 
 impl Sources {
-    /// Runs a try and reports its end. None where the source is gone.
+    /// Runs a try and reports its end. Returns `None` if the source has been removed.
     pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
-        let began = time::mono();
+        let started_at = time::mono();
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
+
         // Do not skip an unchanged file if rows may have expired, or on a manual run, which is
         // meant to repair the bucket.
         let may_skip = |bucket: &&Bucket| {
@@ -120,6 +122,7 @@ impl Sources {
             .get(&source.definition.bucket)
             .filter(may_skip);
         let known = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
+
         let run = Run {
             tick_ms: lease.tick_ms,
             by: self.cluster.who.name.clone(),
@@ -130,6 +133,7 @@ impl Sources {
             held: None,
             ..source.memory.clone()
         };
+
         let mut attempt = Attempt {
             sources: self,
             name,
@@ -140,13 +144,14 @@ impl Sources {
             memory,
             columns: None,
         };
-        let ended = attempt.import(known).await;
+        let result = attempt.import(known).await;
         let Attempt {
             mut run,
             memory,
             columns,
             ..
         } = attempt;
+
         let mut wait = Duration::ZERO;
         self.failure_summaries
             .lock()
@@ -156,22 +161,24 @@ impl Sources {
             detail,
             summary,
             retry_after,
-        }) = ended
+        }) = result
         {
             self.failure_summaries
                 .lock()
-                .extend(summary.map(|it| (name.to_owned(), (lease.tick_ms, it))));
+                .extend(summary.map(|summary| (name.to_owned(), (lease.tick_ms, summary))));
             (run.trouble, run.detail) = (Some(trouble), detail);
             wait = retry_after;
         }
-        // The try stays open meanwhile, so no machine begins another. A longer wait also ends the
-        // run.
+
+        // The try stays open during the pause, so no machine begins another. A pause above the
+        // limit also ends the run.
         tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.set_columns(columns.as_deref());
-        run.took_ms = time::millis(began.elapsed());
+        run.took_ms = time::millis(started_at.elapsed());
         self.record_metrics(name, run.counts);
+
         let outcome = run.outcome();
         let is_last =
             wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(ImportFailure::may_pass);
@@ -188,6 +195,7 @@ impl Sources {
             name: name.to_owned(),
             report,
         });
+
         loop {
             match self
                 .control
@@ -217,6 +225,7 @@ impl Sources {
             unchanged,
             rejected,
         } = counts;
+
         for (result, count) in [
             ("stored", added + changed),
             ("removed", removed),
@@ -240,40 +249,46 @@ impl Attempt<'_> {
         let etag = match fetched {
             None => etag.map(str::to_owned),
             Some((_, facts)) if known.is_some_and(|known| known.hash == facts.hash()) => facts.etag,
-            Some((file, facts)) => return self.follow(file, facts).await,
+            Some((file, facts)) => return self.apply_file(file, facts).await,
         };
+
         self.memory.imported = known.map(|known| Imported {
             fence: self.lease.fence,
             etag,
             ..known.clone()
         });
-        (self.run.same_file, self.run.counts.unchanged) =
-            (true, known.map_or(0, |known| known.rows));
+        self.run.same_file = true;
+        self.run.counts.unchanged = known.map_or(0, |known| known.rows);
         Ok(())
     }
 
-    /// Brings the bucket in step with a file.
-    async fn follow(&mut self, file: File, facts: Facts) -> Result<(), Failure> {
+    /// Updates the bucket to match a file, unless a check holds the file back for approval.
+    async fn apply_file(&mut self, file: File, facts: FileFacts) -> Result<(), Failure> {
         let definition = &self.source.definition;
         let hash = facts.hash();
         let mut shape = shape(definition, &facts.head)?;
+
         // Many servers declare Latin-1 for every file, so use their charset only for a file that is
         // not UTF-8.
         if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
             shape.encoding = facts.charset;
         }
+
         let options = ImportOptions {
             shape,
             existing: ExistingRow::Replace,
         };
+
         let mut surveyed = self.sources.imports.survey(file, options).await?;
         let keys = surveyed.take_keys();
+
         let is_mirror = definition.mode == Mode::Mirror;
         let (comparison, last_page) = if is_mirror {
             self.compare(&keys).await?
         } else {
             Default::default()
         };
+
         // Any other file ends an approval, so that a file which comes back by accident is checked
         // again.
         self.memory.approved.take_if(|approved| *approved != hash);
@@ -295,9 +310,9 @@ impl Attempt<'_> {
             }
             other => other,
         };
-        let objection = objection.filter(|_| !is_approved);
+        let objection = if is_approved { None } else { objection };
         self.memory.held = objection.map(|_| hash);
-        let lacks = if is_mirror {
+        let row_summary = if is_mirror {
             format!(
                 "the file lacks {} of {} rows",
                 comparison.vanished, comparison.keys
@@ -305,9 +320,12 @@ impl Attempt<'_> {
         } else {
             format!("the file has {} rows", keys.rows)
         };
-        if let Some(trouble) = objection.filter(|trouble| !trouble.stores_rows()) {
-            return Err(Failure::public(trouble, lacks));
+        if let Some(trouble) = objection
+            && !trouble.stores_rows()
+        {
+            return Err(Failure::public(trouble, row_summary));
         }
+
         self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
         let bucket = self.store(surveyed).await?;
         self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
@@ -319,14 +337,16 @@ impl Attempt<'_> {
         self.memory.held = objection.map(|_| hash);
         if let Some(trouble) = objection {
             if trouble != ImportFailure::RejectedRows {
-                return Err(Failure::public(trouble, lacks));
+                return Err(Failure::public(trouble, row_summary));
             }
+
             let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
             return Err(Failure {
                 summary,
                 ..Failure::new(trouble, &self.run.detail)
             });
         }
+
         // Most files lack few keys, and then the bucket needs no second walk.
         if comparison.vanished > last_page.len() as u64 {
             self.remove_vanished(&bucket, &keys)
@@ -337,11 +357,14 @@ impl Attempt<'_> {
                 .await
                 .map_err(Failure::interrupted)?;
         }
+
         self.memory.keys_before_hold = None;
+
         // After a takeover the first runner may still have had writes in flight.
         let is_clean = self.lease.try_number == 1 && (self.run.counts.rejected == 0 || is_approved);
+
         // If the bucket loses its TTL, the next run must take the expiry off these rows.
-        let stays = bucket.definition.ttl_ms.is_none();
+        let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported = Imported {
             fence: self.lease.fence,
@@ -350,7 +373,7 @@ impl Attempt<'_> {
             etag: facts.etag,
             rows,
         };
-        self.memory.imported = (is_clean && stays).then_some(imported);
+        self.memory.imported = (is_clean && has_no_ttl).then_some(imported);
         Ok(())
     }
 
@@ -363,21 +386,23 @@ impl Attempt<'_> {
     ) -> Result<bool, NodeError> {
         let state = self.sources.control.state();
         let name = &self.source.definition.bucket;
-        let Some(bucket) = state
-            .buckets
-            .get(name)
-            .filter(|_| state.level() >= Level::FOUR)
-        else {
+        if state.level() < Level::FOUR {
+            return Ok(false);
+        }
+
+        let Some(bucket) = state.buckets.get(name) else {
             return Ok(false);
         };
 
         self.columns = file
             .lost_column(&self.sources.imports, name, bucket, keys)
             .await?;
+
         Ok(self.columns.is_some())
     }
 
-    /// Also returns the last page of the keys that the file lacks.
+    /// Compares the file's keys with the bucket's. Also returns the last page of the keys that the
+    /// file lacks.
     async fn compare(&self, file: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
         let mut comparison = Comparison {
             rows: file.rows,
@@ -389,12 +414,14 @@ impl Attempt<'_> {
             Err(NodeError::NoSuchBucket { .. }) => return Ok((comparison, Vec::new())),
             bucket => bucket?,
         };
-        let mut vanished = Vanished::new(&self.sources.imports, bucket, file).await?;
+
+        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file).await?;
         let mut last_page = Vec::new();
         while let Some(page) = vanished.next_page().await? {
             comparison.vanished += page.len() as u64;
             last_page = page;
         }
+
         let before_hold = self
             .memory
             .keys_before_hold
@@ -414,11 +441,13 @@ impl Attempt<'_> {
         let import = imports
             .prepare(&caller, name, surveyed, Some(self.watch.clone()))
             .await?;
+
         let bucket = self.sources.control.local_bucket(name)?;
         let report = import
             .run_without_progress()
             .await
             .map_err(Failure::interrupted)?;
+
         self.columns = report.columns;
         let changed = report.changed;
         let unchanged = report.unchanged;
@@ -440,7 +469,7 @@ impl Attempt<'_> {
     }
 
     async fn remove_vanished(&mut self, bucket: &Bucket, file: &FileKeys) -> Result<(), NodeError> {
-        let mut vanished = Vanished::new(&self.sources.imports, bucket, file).await?;
+        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file).await?;
         while let Some(page) = vanished.next_page().await? {
             self.remove(bucket, page).await?;
         }
@@ -483,6 +512,7 @@ fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> 
             "it may be a login page; check the URL and the secret",
         ));
     }
+
     let format = match (
         definition.format,
         Format::from_extension(Path::new(definition.public_from())),

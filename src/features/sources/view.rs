@@ -32,11 +32,11 @@ pub struct SourceView {
     pub next: Option<String>,
     /// The name of the node that runs it now.
     pub running_on: Option<String>,
-    /// Why it needs an operator.
+    /// Why the source needs an operator.
     pub failure: Option<String>,
     /// The SHA-256 of the file that waits for an approval.
     pub held: Option<String>,
-    /// The latest first.
+    /// The source's runs, the latest first.
     pub runs: Vec<SourceRunView>,
 }
 
@@ -55,7 +55,8 @@ pub struct SourceRunView {
     /// The file was the same as before, so its rows were not read.
     pub same_file: bool,
     pub failure: Option<String>,
-    /// May quote the file, so only those who may define sources get it.
+    /// Details of the run. They may quote the file, so only callers who may define sources get
+    /// them.
     pub detail: Option<String>,
     /// How the file's columns differ from those of the rows that it replaced.
     #[serde(default)]
@@ -95,7 +96,7 @@ impl SourceRunView {
 }
 
 impl Sources {
-    /// All sources by name, each with its last `runs` runs.
+    /// Returns all sources in the order of their names, each with its last `runs` runs.
     pub fn views(&self, runs: usize, may_define: bool) -> Vec<SourceView> {
         let state = self.control.state();
         state
@@ -115,7 +116,8 @@ impl Sources {
         ))
     }
 
-    /// A source that is missing here may have been made at another node a moment ago.
+    /// Returns a control state that has the source. If this node lacks the source, it catches up
+    /// first, because another node may just have created it.
     pub(super) async fn state_with(&self, name: &str) -> Result<Arc<State>, NodeError> {
         if self.control.state().source(name).is_err() {
             let _no_leader = self.control.group.catch_up().await;
@@ -135,7 +137,7 @@ impl Sources {
         let TaskView {
             name,
             schedule,
-            state: doing,
+            state: task_state,
             paused,
             next,
             ..
@@ -153,7 +155,7 @@ impl Sources {
             },
             has_secret: source.secret.is_some(),
             schedule,
-            state: doing,
+            state: task_state,
             paused,
             next,
             running_on: task.current().map(|current| current.holder.node.clone()),

@@ -39,7 +39,7 @@ enum Backend {
 }
 
 struct File {
-    /// Locked for a whole change.
+    /// The data directory. Its lock is held for a whole change, which serializes the changes.
     dir: Mutex<PathBuf>,
     state: watch::Sender<LocalTasks>,
 }
@@ -78,7 +78,7 @@ impl Dispatcher {
     }
 
     /// Returns when the tasks meet a condition, or the node closes.
-    pub(super) async fn until(&self, is_met: impl Fn(&Tasks) -> bool) {
+    pub(super) async fn wait_until(&self, is_met: impl Fn(&Tasks) -> bool) {
         match &self.backend {
             Backend::Group(group) => drop(
                 group
@@ -105,7 +105,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes over what changed in the cluster's definitions of tasks that run on each node.
+    /// Applies the changes in the cluster's definitions of tasks that run on each node.
     pub(super) async fn follow(
         &self,
         cluster: Shared<Tasks>,
@@ -114,26 +114,32 @@ impl Dispatcher {
         let Backend::File(file) = &self.backend else {
             return Ok(());
         };
+
         if cluster.revision <= file.state.borrow().followed {
             return Ok(());
         }
+
         let follow = move |local: &mut LocalTasks| {
             if cluster.revision > local.followed {
                 local.tasks.follow(&cluster, wall_ms);
                 local.followed = cluster.revision;
             }
+
             Ok(())
         };
         file.change(follow).await
     }
 
-    /// This node as the leader, with the milliseconds since a majority confirmed it.
-    pub(super) fn lead(&self) -> Option<(Leader, u64)> {
+    /// Returns this node as the leader with the milliseconds since a majority confirmed it, or
+    /// `None` if it does not lead.
+    pub(super) fn leadership(&self) -> Option<(Leader, u64)> {
         let Backend::Group(group) = &self.backend else {
             return Some((Leader::default(), 0));
         };
+
         let (ballot, age) = group.leadership()?;
-        // The group's clock stops while the machine sleeps.
+
+        // Add the time for which the machine slept, because the group's clock stops meanwhile.
         Some((
             Leader {
                 term: ballot.term,
@@ -150,7 +156,7 @@ impl Dispatcher {
     ) -> Option<T> {
         // State and clock are read under the lock, so the scheduler never sees either go back.
         let mut scheduler = self.scheduler.lock();
-        let (leader, confirmed_ago_ms) = self.lead()?;
+        let (leader, confirmed_ago_ms) = self.leadership()?;
         let tasks = self.tasks();
         let now = Now {
             steady_ms: BootTime::now().as_millis(),
@@ -186,6 +192,7 @@ impl Dispatcher {
                 Some(Step::Answer(response)) => return response,
                 None => return TaskResponse::NotReady,
             };
+
             match self.commit(command).await {
                 Ok(()) => request = then,
                 Err(NodeError::Control(Refused::Task(error))) if error != TaskError::Stale => {
@@ -214,12 +221,15 @@ impl File {
                     source,
                 })?;
             }
+
             file.state.send_replace(local);
             Ok(())
         })
         .await;
+
         if let Err(error @ NodeError::Io { .. }) = &changed {
             tracing::warn!(%error, "tasks that run on each machine wait for this machine's disk");
+
             // Pause here, because every caller retries at once.
             tokio::time::sleep(DISK_RETRY).await;
         }

@@ -16,9 +16,9 @@ use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Tasks that an alarm names.
+/// The most tasks that an alarm names.
 const NAMED_MAX: usize = 5;
-/// Rows of each ledger in a bundle: a month of a nightly task.
+/// The rows of each ledger in a bundle, enough for a month of a nightly task.
 const BUNDLE_ROWS: usize = 30;
 
 impl TaskService {
@@ -29,7 +29,8 @@ impl TaskService {
         errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.clone()))));
     }
 
-    /// The failing tasks with their reasons. Sources have their own alarm.
+    /// Returns the failing tasks with their reasons. Sources are left out, because they have their
+    /// own alarm.
     fn failing(&self, on: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.time_ms();
@@ -57,10 +58,14 @@ impl Subsystem for TaskService {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let me = &self.cluster.who;
+        let identity = &self.cluster.who;
         let kinds = [
             (On::One, Subject::Cluster, String::new()),
-            (On::Each, Subject::Node(me.node), format!(" on {}", me.name)),
+            (
+                On::Each,
+                Subject::Node(identity.node),
+                format!(" on {}", identity.name),
+            ),
         ];
         let finding = |(on, subject, place): (On, Subject, String)| {
             let all = self.failing(on);
@@ -117,6 +122,7 @@ impl Subsystem for TaskService {
                 let Some(task) = state.tasks.all.get(&view.name) else {
                     continue;
                 };
+
                 let row = |run: RunView| {
                     let outcome = [Outcome::Failed, Outcome::Unknown, Outcome::Missed]
                         .into_iter()
@@ -133,6 +139,7 @@ impl Subsystem for TaskService {
                 let runs: Vec<Value> = runs.into_iter().map(row).collect();
                 tasks.push(json!({ "name": view.name, "schedule": view.schedule, "state": view.state, "next": view.next, "runs": runs }));
             }
+
             json!({ "tasks": tasks })
         }))
     }

@@ -1,4 +1,5 @@
-//! The ledger in its bucket: rows are copied there, and read from there and from the task's state.
+//! Copies the rows of ledgers into their bucket, and reads a ledger from that bucket and the task's
+//! state.
 //!
 //! A row's key is `TASK-ID/POSITION`, so two leaders that copy one row write one key.
 
@@ -24,24 +25,24 @@ use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
 use ringfort_runtime::error::NodeError;
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
-/// Sorts after every position.
+/// A bound that sorts after every position.
 const END: &str = "~";
 
 /// A page of a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Runs")]
 pub struct RunsView {
-    /// The latest first.
+    /// The runs, the latest first.
     pub runs: Vec<RunView>,
-    /// `before` of the next page.
+    /// The `before` of the next page.
     pub next: Option<String>,
-    /// Why only the latest rows are there.
+    /// Why older rows are missing, if they could not be read.
     pub incomplete: Option<String>,
 }
 
 /// Consecutive rows of a ledger with their positions, the highest first.
 #[derive(Default)]
-struct Stretch {
+struct LedgerPage {
     rows: Vec<(String, RunView)>,
     has_more: bool,
     /// Why the rows of the bucket are missing.
@@ -51,26 +52,30 @@ struct Stretch {
 impl TaskService {
     /// A row's position in its ledger, and the node's name if the task runs on each node.
     fn position(&self, task: &Task, row: &Row) -> (String, Option<String>) {
-        let me = &self.cluster.who;
+        let identity = &self.cluster.who;
         match task.definition.on {
             On::One => (format!("{:016x}", row.number), None),
             On::Each => (
-                format!("{:016x}-{}-{}", row.ticks.first_ms, me.node, row.number),
-                Some(me.name.clone()),
+                format!(
+                    "{:016x}-{}-{}",
+                    row.ticks.first_ms, identity.node, row.number
+                ),
+                Some(identity.name.clone()),
             ),
         }
     }
 
     /// Copies the rows of the tasks that this node schedules.
     pub(super) async fn keep_ledgers(&self) {
-        // By the id of the task, the number of the last row that is copied.
+        // Maps the id of each task to the number of its last copied row.
         let mut copied: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
             tokio::time::sleep(COPY_EVERY).await;
             let before = std::mem::take(&mut copied);
+
             for dispatcher in [&self.shared, &self.local]
                 .into_iter()
-                .filter(|it| it.lead().is_some())
+                .filter(|it| it.leadership().is_some())
             {
                 for (name, task) in &dispatcher.tasks().all {
                     let copied = copied
@@ -96,6 +101,7 @@ impl TaskService {
         let Some(bucket) = view.state.buckets.get(BUCKET) else {
             return Ok(());
         };
+
         for row in task.rows.settled().filter(|row| row.number > after) {
             let (position, node) = self.position(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
@@ -108,8 +114,8 @@ impl TaskService {
             Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
-                // Without the note: logs leave the site in bundles, and a program may answer
-                // anything.
+                // The note is left out, because logs leave the site in bundles and a program may
+                // respond with anything.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.end.outcome.name();
                 tracing::warn!(
@@ -120,7 +126,8 @@ impl TaskService {
                 );
             }
         }
-        // One command for several rows.
+
+        // Trim only when rows have piled up, so that one command removes several.
         if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
             dispatcher
                 .commit(Change::Trim { copied: *copied }.of(name))
@@ -129,8 +136,8 @@ impl TaskService {
         Ok(())
     }
 
-    /// A page of a task's ledger. If the bucket cannot be read, the first page is marked incomplete
-    /// and a later one fails.
+    /// Returns a page of a task's ledger. If the bucket cannot be read, the first page is marked
+    /// incomplete and a later one fails.
     pub async fn runs(
         &self,
         name: &str,
@@ -139,7 +146,8 @@ impl TaskService {
         may_see_output: bool,
     ) -> Result<RunsView, NodeError> {
         // Read the state first, because a row leaves it only after it is in the bucket.
-        let task = self.known(name).await?;
+        let task = self.find_task(name).await?;
+
         // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future
         // come last, or they would hide the latest runs until that date.
         let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
@@ -148,12 +156,14 @@ impl TaskService {
             (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
             (On::Each, _) => vec![""..before.unwrap_or(&horizon), horizon.as_str()..END],
         };
-        let mut page = Stretch::default();
+
+        let mut page = LedgerPage::default();
         for range in ranges {
             if !page.has_more && page.error.is_none() {
                 self.read_rows(&task, range, limit, &mut page).await;
             }
         }
+
         let incomplete = match page.error {
             Some(error) if before.is_some() => return Err(error),
             error => error.map(|error| format!("older runs cannot be read now: {error}")),
@@ -161,11 +171,14 @@ impl TaskService {
         let (mut positions, mut runs): (Vec<_>, Vec<RunView>) =
             page.rows.into_iter().take(limit).unzip();
         if !may_see_output {
-            runs.iter_mut().for_each(|run| run.output = None);
+            for run in &mut runs {
+                run.output = None;
+            }
         }
+
         Ok(RunsView {
             runs,
-            next: positions.pop().filter(|_| page.has_more),
+            next: if page.has_more { positions.pop() } else { None },
             incomplete,
         })
     }
@@ -176,13 +189,14 @@ impl TaskService {
         task: &Task,
         positions: std::ops::Range<&str>,
         limit: usize,
-        to: &mut Stretch,
+        result: &mut LedgerPage,
     ) {
         let mut rows = BTreeMap::new();
         for row in task.rows.all() {
             let (position, node) = self.position(task, row);
             rows.insert(position, with_output(row, node));
         }
+
         if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
             let [lowest, after] =
@@ -198,7 +212,7 @@ impl TaskService {
                 .await
             {
                 Ok((page, values)) => {
-                    to.has_more = page.next.is_some()
+                    result.has_more = page.next.is_some()
                         && page.keys.iter().all(|listed| *listed.key >= *lowest);
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
                         let position = std::str::from_utf8(&listed.key)
@@ -208,15 +222,16 @@ impl TaskService {
                         Some((position.to_owned(), with_output(&row, node)))
                     }));
                 }
-                Err(error) => to.error = Some(error),
+                Err(error) => result.error = Some(error),
             }
         }
-        to.rows.extend(
+
+        result.rows.extend(
             rows.into_iter()
                 .rev()
                 .filter(|(position, _)| positions.contains(&position.as_str())),
         );
-        to.has_more |= to.rows.len() > limit;
+        result.has_more |= result.rows.len() > limit;
     }
 }
 

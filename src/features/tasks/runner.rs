@@ -31,7 +31,7 @@ const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
 const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
 /// The heartbeat interval of a node. Three may be lost.
-const BEAT: Duration = Duration::from_millis(NODE_TIMEOUT_MS / 4);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_TIMEOUT_MS / 4);
 
 impl TaskService {
     /// Runs until the node stops.
@@ -40,16 +40,19 @@ impl TaskService {
         let local = &self.local;
         let work = async {
             if !local.tasks().is_used() {
-                cluster.until(Tasks::is_used).await;
+                cluster.wait_until(Tasks::is_used).await;
             }
+
             while !self.cluster.knows_time() {
                 sleep(TASK_POLL).await;
             }
+
             let poll = async {
                 loop {
                     cluster
                         .poll(self.cluster.time_ms(), |name| self.is_held(name))
                         .await;
+
                     sleep(TASK_POLL).await;
                 }
             };
@@ -68,7 +71,8 @@ impl TaskService {
         let _cut_off = timeout(TASK_STOP_WAIT, self.calls.write()).await;
     }
 
-    /// The part that never waits for the control group.
+    /// Polls the local scheduler, and keeps one runner for each task with a `call`. It never waits
+    /// for the control group.
     async fn keep_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
@@ -76,7 +80,9 @@ impl TaskService {
             self.local
                 .poll(self.cluster.time_ms(), |name| self.is_held(name))
                 .await;
+
             runners.retain(|_, runner| !runner.is_finished());
+
             for tasks in [self.shared.tasks(), self.local.tasks()] {
                 for (name, _) in tasks
                     .all
@@ -88,6 +94,7 @@ impl TaskService {
                     });
                 }
             }
+
             sleep(TASK_POLL).await;
         }
     }
@@ -113,7 +120,7 @@ impl TaskService {
         let mut holder = self.holder(None);
         while !self.is_stopping() && self.called_definition(&name).is_some() {
             if self.is_held(&name) {
-                sleep(BEAT).await;
+                sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
@@ -121,13 +128,13 @@ impl TaskService {
                 .called_definition(&name)
                 .is_some_and(|it| it.export().is_some() && it.on == On::One);
             if calls_app && self.cluster.yields_work() {
-                sleep(BEAT).await;
+                sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
             // A drained node polls only occasionally, so the others come first.
-            let (wait_ms, rest) = if self.cluster.sends_away() {
-                (0, BEAT)
+            let (wait_ms, idle_pause) = if self.cluster.sends_away() {
+                (0, HEARTBEAT_INTERVAL)
             } else {
                 (TASK_ASK_MS_MAX, TASK_POLL)
             };
@@ -135,9 +142,10 @@ impl TaskService {
                 .take_try(&name, &holder, Duration::from_millis(wait_ms))
                 .await
             else {
-                sleep(rest).await;
+                sleep(idle_pause).await;
                 continue;
             };
+
             holder = self.holder(None);
             let renewer = LeaseRenewer::new(lease.good_for_ms);
             let watch = renewer.watch();
@@ -146,14 +154,17 @@ impl TaskService {
                 outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
                 () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
+
             // After a failure this node backs off, so that the next try goes to another machine's
             // program.
             pause = match outcome {
                 None | Some(Outcome::Ok) => Duration::ZERO,
-                Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
+                Some(Outcome::Missed) => {
+                    (pause * 2).clamp(HEARTBEAT_INTERVAL, TASK_REFUSED_PAUSE_MAX)
+                }
                 Some(_) => {
                     Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1))
-                        + BEAT / 2
+                        + HEARTBEAT_INTERVAL / 2
                 }
             };
             let run_is_over = |tasks: &Tasks| {
@@ -163,7 +174,7 @@ impl TaskService {
                     .and_then(|task| task.run.as_ref())
                     .is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
-            if timeout(pause, self.dispatcher_of(&name).until(run_is_over))
+            if timeout(pause, self.dispatcher_of(&name).wait_until(run_is_over))
                 .await
                 .is_ok()
             {
@@ -176,13 +187,15 @@ impl TaskService {
     /// if nobody took over.
     async fn keep_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
-            sleep(BEAT).await;
+            sleep(HEARTBEAT_INTERVAL).await;
             match self.beat(name, fence).await {
                 Ok(lease) => renewer.renew(lease.good_for_ms),
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
-                    // A report may be on its way, and the program may be about to answer.
-                    return sleep(BEAT).await;
+
+                    // Wait one more interval, because a report may be in flight or the program may
+                    // be about to respond.
+                    return sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(_no_leader) => {}
             }
@@ -197,15 +210,17 @@ impl TaskService {
                 .ok()
                 .map(|()| Outcome::Missed);
         };
-        // The definition is then at least as new as the try.
+
+        // Wait for the try's fence, so that the definition is at least as new as the try.
         self.dispatcher_of(name)
-            .until(|tasks| {
+            .wait_until(|tasks| {
                 tasks
                     .all
                     .get(name)
                     .is_none_or(|task| task.fence >= lease.fence)
             })
             .await;
+
         let definition = self.called_definition(name)?;
         let limit = Duration::from_millis(definition.limit_ms);
         let called = if self.control.state().source(name).is_ok() {
@@ -215,7 +230,7 @@ impl TaskService {
                 Err(late) => Err(late),
             }
         } else if let Some(export) = definition.export() {
-            let key = self.key_of_run(name, &definition, lease);
+            let key = self.idempotency_key(name, &definition, lease);
             let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.try_number, "key": key });
             timeout(
                 limit,
@@ -231,7 +246,8 @@ impl TaskService {
             timeout(limit, self.call(name, &definition, lease)).await
         };
         let (outcome, note) =
-            called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
+            called.unwrap_or_else(|_timed_out| (Outcome::Unknown, over_limit(definition.limit_ms)));
+
         loop {
             match self.end_try(name, lease.fence, outcome, &note).await {
                 Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
@@ -240,8 +256,8 @@ impl TaskService {
         }
     }
 
-    /// The same for all tries.
-    fn key_of_run(&self, name: &str, definition: &Definition, lease: Lease) -> String {
+    /// Returns a key that is the same for all tries of a run.
+    fn idempotency_key(&self, name: &str, definition: &Definition, lease: Lease) -> String {
         let tick = tick_text(lease.tick_ms);
         match definition.on {
             On::One => format!("{name}/{tick}"),
@@ -262,13 +278,14 @@ impl TaskService {
     }
 
     async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
-        let began = time::mono();
+        let started_at = time::mono();
         let connect = async {
             let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
             let calls = Arc::clone(&self.settings.borrow().calls);
             let stream = calls.connect(&mut endpoint).await;
             self.record_connection(name, stream.as_ref().err());
             let stream = stream?;
+
             // This node may have been suspended since it got the try.
             self.beat(name, lease.fence)
                 .await
@@ -291,22 +308,29 @@ impl TaskService {
             ("ringfort-tick", tick_text(lease.tick_ms)),
             ("ringfort-fence", lease.fence.to_string()),
             ("ringfort-try", lease.try_number.to_string()),
-            ("idempotency-key", self.key_of_run(name, definition, lease)),
+            (
+                "idempotency-key",
+                self.idempotency_key(name, definition, lease),
+            ),
         ];
         let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(reason) => return (Outcome::Unknown, reason),
         };
+
         if status == StatusCode::ACCEPTED {
             // The program reports the end itself.
             return std::future::pending().await;
         }
+
         if status.is_success() {
             return (Outcome::Ok, text);
         }
-        // The try stays open meanwhile, so no machine begins another. It must end within its limit.
-        let left =
-            Duration::from_millis(definition.limit_ms).saturating_sub(began.elapsed() + BEAT);
+
+        // The try stays open during the pause, so no machine begins another. It must still end
+        // within its limit.
+        let left = Duration::from_millis(definition.limit_ms)
+            .saturating_sub(started_at.elapsed() + HEARTBEAT_INTERVAL);
         sleep(
             retry_after
                 .unwrap_or_default()
@@ -314,6 +338,7 @@ impl TaskService {
                 .min(left),
         )
         .await;
+
         (
             Outcome::Failed,
             if text.is_empty() {

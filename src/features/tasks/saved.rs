@@ -12,7 +12,8 @@ pub struct SavedTask {
     pub definition: Document,
     pub paused: bool,
     pub fence: u64,
-    /// The app's version lacks it, and one that has it resumes it.
+    /// Whether the task is paused because the app's version lacks it. A version that has the task
+    /// resumes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused_by_app: bool,
 }

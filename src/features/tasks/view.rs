@@ -13,7 +13,7 @@ use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Run, Task};
 use ringfort_runtime::error::NodeError;
 
-/// A task. One that runs on each node has the runs of the node that is asked.
+/// A task. One that runs on each node shows the runs of the node that handles the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Task")]
 pub struct TaskView {
@@ -30,7 +30,7 @@ pub struct TaskView {
     pub next: Option<String>,
     /// The run that is under way.
     pub run: Option<RunView>,
-    /// The latest row.
+    /// The latest row of the task's ledger.
     pub last: Option<RunView>,
 }
 
@@ -55,7 +55,7 @@ pub struct RunView {
     #[schemars(transform = schema::time)]
     pub ended: Option<String>,
     pub took_ms: Option<u64>,
-    /// Null while it runs.
+    /// How the run ended. Null while it is under way.
     #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
     pub outcome: Option<String>,
     pub note: String,
@@ -68,33 +68,33 @@ pub struct RunView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProgramView {
     pub name: String,
-    /// The name of the node that it asks.
+    /// The name of the node to which the program sends its heartbeats.
     pub node: String,
     pub url: Option<String>,
     pub patience: String,
     /// `up` or `silent`.
     #[schemars(transform = schema::one_of(&["up", "silent"]))]
     pub state: String,
-    /// Since its last heartbeat.
+    /// Milliseconds since the program's last heartbeat.
     pub silent_ms: u64,
     /// The tasks that it runs.
     pub tasks: Vec<String>,
 }
 
 impl RunView {
-    fn new(tick_ms: u64, by_hand: bool, of: Option<&Try>) -> Self {
+    fn new(tick_ms: u64, by_hand: bool, attempt: Option<&Try>) -> Self {
         Self {
             tick: tick_text(tick_ms),
             ticks: 1,
             last_tick: tick_text(tick_ms),
             by_hand,
-            by: of.map(|it| it.holder.to_string()),
-            fence: of.map(|it| it.fence),
-            try_number: of.map(|it| it.number),
-            taken_over_from: of
-                .and_then(|it| it.taken_over_from.as_ref())
+            by: attempt.map(|attempt| attempt.holder.to_string()),
+            fence: attempt.map(|attempt| attempt.fence),
+            try_number: attempt.map(|attempt| attempt.number),
+            taken_over_from: attempt
+                .and_then(|attempt| attempt.taken_over_from.as_ref())
                 .map(ToString::to_string),
-            began: of.map(|it| time::rfc3339(it.began_ms)),
+            began: attempt.map(|attempt| time::rfc3339(attempt.began_ms)),
             ended: None,
             took_ms: None,
             outcome: None,
@@ -156,7 +156,7 @@ impl RunView {
         })
     }
 
-    /// The note, after what else is special about the run.
+    /// Returns the run's note, preceded by whether it was started by hand or taken over.
     pub fn remarks(&self) -> String {
         let by_hand = self.by_hand.then(|| "started by hand".to_owned());
         let taken_over = self
@@ -177,10 +177,13 @@ impl TaskView {
         let Task {
             definition, paused, ..
         } = task;
-        let next_ms = definition
-            .schedule
-            .next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
-            .filter(|_| !paused);
+        let next_ms = if *paused {
+            None
+        } else {
+            definition
+                .schedule
+                .next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
+        };
         let state = match &task.run {
             Some(Run {
                 current: Some(_), ..
@@ -226,7 +229,7 @@ impl TaskView {
 }
 
 impl TaskService {
-    /// All tasks by name. Only operators see the query of a `call`.
+    /// Returns all tasks in the order of their names. Only operators see the query of a `call`.
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
         let cluster = self.shared.tasks();
         let local = self.local.tasks();
@@ -248,14 +251,15 @@ impl TaskService {
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         Ok(TaskView::new(
             name,
-            &self.known(name).await?,
+            &self.find_task(name).await?,
             self.cluster.time_ms(),
             may_operate,
         ))
     }
 
-    /// A task that is missing here may have been made at another node a moment ago.
-    pub(super) async fn known(&self, name: &str) -> Result<Task, NodeError> {
+    /// Returns a task. If this node lacks it, the node catches up first, because another node may
+    /// just have created it.
+    pub(super) async fn find_task(&self, name: &str) -> Result<Task, NodeError> {
         if !self.dispatcher_of(name).tasks().all.contains_key(name) {
             let _no_leader = self.control.group.catch_up().await;
         }
@@ -268,12 +272,15 @@ impl TaskService {
         if !tasks.is_used() {
             return Ok(Vec::new());
         }
+
         let response = self
-            .ask_scheduler(&self.shared, TaskRequest::Programs)
+            .request_scheduler(&self.shared, TaskRequest::Programs)
             .await?;
+
         let TaskResponse::Programs(programs) = response else {
             return Err(super::no_scheduler());
         };
+
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
             state: if silent_ms < life.patience_ms {

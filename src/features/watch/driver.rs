@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
 use super::event::Change;
-use super::{Watched, Watches};
+use super::{WatchedBucket, Watches};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::SteadyTime;
@@ -26,50 +26,54 @@ use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
-enum Ended {
+enum CompletedRequest {
     Poll(NodeId, Option<Cursor>, Option<Page>),
     Read(Blob, Result<Option<Arc<Object>>, NodeError>),
 }
 
 struct Driver {
     watches: Arc<Watches>,
-    watched: Arc<Watched>,
+    watched: Arc<WatchedBucket>,
     tracker: Tracker,
     /// The owners at which a poll is open.
     polled: BTreeSet<NodeId>,
-    waits: FuturesUnordered<Waiting<Ended>>,
+    in_flight: FuturesUnordered<Waiting<CompletedRequest>>,
 }
 
 /// Runs until nobody watches the bucket, or it is gone.
-pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
-    let mut moved = watches.control.watch_index();
+pub(super) async fn run(watches: Arc<Watches>, watched: Arc<WatchedBucket>) {
+    let mut control_changes = watches.control.watch_index();
     let view = watches.control.view();
     let Some(known) = view.bucket(watched.bucket) else {
         watches.try_to_end(&watched, true);
         return;
     };
+
     let tracker = Tracker::new(
         watches.cluster.who.node,
         &view.state.layout,
         known.numbers,
         SteadyTime::now().as_millis(),
     );
+
     let mut driver = Driver {
         watches,
         watched,
         tracker,
         polled: BTreeSet::new(),
-        waits: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
     };
+
     let mut ticks = tokio::time::interval(TICK);
     let stopping = driver.watches.stopping.clone();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     drop(view);
+
     while !stopping.has_begun() {
-        driver.perform();
+        driver.start_requests();
         tokio::select! {
             biased;
-            Ok(()) = moved.changed() => {
+            Ok(()) = control_changes.changed() => {
                 let view = driver.watches.control.view();
                 let Some(known) = view.bucket(driver.watched.bucket) else { break };
                 driver.tracker.follow(&view.state.layout, known.numbers);
@@ -78,46 +82,54 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
                 if driver.watches.try_to_end(&driver.watched, false) {
                     return;
                 }
+
                 driver.tracker.tick(SteadyTime::now().as_millis());
             }
-            Some(ended) = driver.waits.next() => driver.handle(ended),
+            Some(completed) = driver.in_flight.next() => driver.handle(completed),
         }
-        // On a lone node every read is ready at once, and the clients' tasks need their turn.
+
+        // Yield, because on a single node every read is ready at once and would starve the clients'
+        // tasks.
         tokio::task::consume_budget().await;
     }
+
     driver.watches.try_to_end(&driver.watched, true);
 }
 
 impl Driver {
-    fn perform(&mut self) {
+    fn start_requests(&mut self) {
         let bucket = self.watched.bucket;
+
         for (node, after) in self
             .tracker
             .owners()
             .filter(|(node, _)| self.polled.insert(*node))
         {
             let keys = self.watches.keys.clone();
-            self.waits.push(Box::pin(async move {
+            self.in_flight.push(Box::pin(async move {
                 let page = keys.changes_at(node, bucket, after).await;
                 if page.is_none() {
                     tokio::time::sleep(TICK).await;
                 }
-                Ended::Poll(node, after, page)
+
+                CompletedRequest::Poll(node, after, page)
             }));
         }
+
         while let Some(effect) = self.tracker.poll_effect(SteadyTime::now().as_millis()) {
             let Effect::Read { key, reporter } = effect else {
                 self.reset();
                 continue;
             };
+
             let keys = self.watches.keys.clone();
-            self.waits.push(Box::pin(async move {
+            self.in_flight.push(Box::pin(async move {
                 let read = async {
                     keys.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter)
                         .await
                 };
                 let found = read.await;
-                Ended::Read(key, found)
+                CompletedRequest::Read(key, found)
             }));
         }
     }
@@ -126,35 +138,42 @@ impl Driver {
         self.watches.resets.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.watched.clients.lock();
         clients.audience.reset(|signal| signal.send_replace(()));
-        clients
-            .waiters
-            .keys()
-            .for_each(|key| self.tracker.recheck(Blob(key.clone().into())));
+        for key in clients.waiters.keys() {
+            self.tracker.recheck(Blob(key.clone().into()));
+        }
     }
 
-    fn handle(&mut self, ended: Ended) {
+    fn handle(&mut self, completed: CompletedRequest) {
         let bucket = self.watched.bucket;
         let now_ms = SteadyTime::now().as_millis();
         let mut clients = self.watched.clients.lock();
-        match ended {
-            Ended::Poll(node, after, page) => {
+        match completed {
+            CompletedRequest::Poll(node, after, page) => {
                 self.polled.remove(&node);
-                let wanted = |key: &[u8]| {
+                let watched_partition = |key: &[u8]| {
                     (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
                         .then(|| ring::partition_of(bucket, key))
                 };
-                page.into_iter()
-                    .for_each(|page| self.tracker.report(node, after, page, wanted, now_ms));
+                if let Some(page) = page {
+                    self.tracker
+                        .report(node, after, page, watched_partition, now_ms);
+                }
             }
-            Ended::Read(key, Err(_)) => drop(self.tracker.finish_read(&key, None, now_ms)),
-            Ended::Read(key, Ok(found)) => {
-                let nothing = Context::new();
-                let is_news = self.tracker.finish_read(
+            CompletedRequest::Read(key, Err(_)) => {
+                drop(self.tracker.finish_read(&key, None, now_ms))
+            }
+            CompletedRequest::Read(key, Ok(found)) => {
+                let empty_context = Context::new();
+                let is_new = self.tracker.finish_read(
                     &key,
-                    Some(found.as_ref().map_or(&nothing, |object| &object.context)),
+                    Some(
+                        found
+                            .as_ref()
+                            .map_or(&empty_context, |object| &object.context),
+                    ),
                     now_ms,
                 );
-                if is_news && clients.audience.is_watched(&key.0) {
+                if is_new && clients.audience.is_watched(&key.0) {
                     let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
                     let bytes = change.approx_size();
                     clients
@@ -164,6 +183,7 @@ impl Driver {
                         });
                     self.watches.events.fetch_add(1, Ordering::Relaxed);
                 }
+
                 if let Some(waiters) = clients.waiters.get(&*key.0) {
                     waiters.send_replace(found);
                 }

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 
-/// A larger value is left out of its event, or a few of them would push all other events out of
+/// The largest value that an event carries. A few larger ones would push all other events out of
 /// memory.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
@@ -16,9 +16,9 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub key: Vec<u8>,
-    /// None: the key has no value.
+    /// The key's ETag, or `None` if it has no value.
     pub etag: Option<String>,
-    /// When the first of its values ends.
+    /// When the first of the key's values expires.
     pub expires_ms: Option<u64>,
     pub size: usize,
     pub values: usize,
@@ -26,7 +26,7 @@ pub struct Change {
     pub value: Option<(String, String, Blob)>,
     /// The bodies of several values that are not too large together.
     pub siblings: Vec<Blob>,
-    /// It is about a present id, not about a stored key.
+    /// Whether the change is about the presence of an id, not about a stored key.
     pub is_presence: bool,
 }
 
@@ -64,29 +64,35 @@ impl Change {
         let live: Vec<_> = object
             .into_iter()
             .flat_map(|object| &object.siblings)
-            .filter_map(|one| Some((one, one.live(now_ms)?)))
+            .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
             .collect();
         let single = live
             .first()
             .filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
         let size = live.iter().map(|(_, (_, body))| body.0.len()).sum();
-        let several = live
-            .iter()
-            .filter(|_| live.len() > 1 && size <= VALUE_BYTES_MAX);
+        let siblings = if live.len() > 1 && size <= VALUE_BYTES_MAX {
+            live.iter().map(|(_, (_, body))| (*body).clone()).collect()
+        } else {
+            Vec::new()
+        };
         Self {
             key,
-            siblings: several.map(|(_, (_, body))| (*body).clone()).collect(),
+            siblings,
             is_presence: false,
-            etag: object
-                .filter(|_| !live.is_empty())
-                .map(|object| object.etag(now_ms)),
-            expires_ms: live.iter().filter_map(|(one, _)| one.expires_ms).min(),
+            etag: match object {
+                Some(object) if !live.is_empty() => Some(object.etag(now_ms)),
+                _ => None,
+            },
+            expires_ms: live
+                .iter()
+                .filter_map(|(sibling, _)| sibling.expires_ms)
+                .min(),
             size,
             values: live.len(),
-            value: single.map(|(one, (content_type, body))| {
+            value: single.map(|(sibling, (content_type, body))| {
                 (
                     (*content_type).to_owned(),
-                    one.coding().to_owned(),
+                    sibling.coding().to_owned(),
                     (*body).clone(),
                 )
             }),
@@ -104,8 +110,8 @@ impl Change {
             .chain(&self.siblings)
     }
 
-    /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8,
-    /// else `value_b64`.
+    /// Renders the change as one line of JSON. A value goes into `value` if it is portable JSON,
+    /// else into `text` if it is UTF-8, else into `value_b64`.
     pub fn json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut json = ChangeEvent {
@@ -119,22 +125,27 @@ impl Change {
             presence: self.is_presence,
             ..ChangeEvent::default()
         };
-        if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
-            let text = std::str::from_utf8(&body.0)
-                .ok()
-                .filter(|_| coding.is_empty());
-            let may_be_json = coding::may_be_json(content_type);
-            let portable = text
-                .filter(|_| may_be_json)
-                .and_then(|_| embed::Json::of(&body.0).portable());
-            json.value = portable.and_then(embed::on_one_line);
-            json.text = text.filter(|_| json.value.is_none());
+        if with_value && let Some((content_type, coding, body)) = &self.value {
+            let text = if coding.is_empty() {
+                std::str::from_utf8(&body.0).ok()
+            } else {
+                None
+            };
+            if text.is_some() && coding::may_be_json(content_type) {
+                json.value = embed::Json::of(&body.0)
+                    .portable()
+                    .and_then(embed::on_one_line);
+            }
+
+            if json.value.is_none() {
+                json.text = text;
+            }
+
             json.value_b64 = text.is_none().then(|| codec::base64(&body.0));
-            (json.content_type, json.content_encoding) = (
-                Some(content_type.as_str()),
-                Some(coding.as_str()).filter(|it| !it.is_empty()),
-            );
+            json.content_type = Some(content_type.as_str());
+            json.content_encoding = (!coding.is_empty()).then_some(coding.as_str());
         }
+
         serde_json::to_string(&json).unwrap_or_default()
     }
 }

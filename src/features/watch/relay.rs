@@ -14,6 +14,7 @@ impl Watches {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
             return;
         };
+
         let audience = &mut watched.clients.lock().audience;
         if audience.is_watched(key) {
             let change = Arc::new(change());

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::event::Change;
-use super::{Clients, Watched, Watches};
+use super::{Clients, WatchedBucket, Watches};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::watch::audience::Next;
@@ -50,14 +50,15 @@ pub struct Subscription {
     watches: Arc<Watches>,
     bucket: String,
     prefix: Vec<u8>,
-    /// None while there is no such bucket.
-    joined: Option<(Arc<Watched>, watch::Receiver<()>)>,
+    /// The watch and its signal, or `None` while the bucket does not exist.
+    joined: Option<(Arc<WatchedBucket>, watch::Receiver<()>)>,
     seen: Option<u64>,
     share: Option<Arc<Share>>,
 }
 
 impl Watches {
-    /// All changes of an internal bucket. It does not go on after that bucket's removal.
+    /// Subscribes to all changes of an internal bucket. The stream does not continue after that
+    /// bucket's removal.
     pub fn follow(self: &Arc<Self>, bucket: BucketId) -> Result<Subscription, NodeError> {
         let mut subscription = Subscription {
             watches: Arc::clone(self),
@@ -81,6 +82,7 @@ impl Watches {
     ) -> Result<Subscription, NodeError> {
         let id = self.resolve(bucket).await?;
         self.control.state().check_no_files(bucket)?;
+
         let mut subscription = Subscription {
             watches: Arc::clone(self),
             bucket: bucket.to_owned(),
@@ -118,7 +120,7 @@ impl Subscription {
         }
     }
 
-    /// The next event, if it is there already.
+    /// Returns the next event if one is ready, without waiting.
     pub fn ready(&mut self) -> Option<Event> {
         let (watched, signal) = self.joined.as_mut()?;
         signal.mark_unchanged();
@@ -141,14 +143,17 @@ impl Subscription {
             if let Some(event) = self.ready() {
                 return event;
             }
+
             if let Some((_, signal)) = &mut self.joined {
                 if signal.changed().await.is_ok() {
                     continue;
                 }
+
                 (self.joined, self.seen) = (None, None);
                 return Event::Reset;
             }
-            let mut moved = self.watches.control.watch_index();
+
+            let mut control_changes = self.watches.control.watch_index();
             let bucket = self
                 .watches
                 .control
@@ -160,8 +165,11 @@ impl Subscription {
             {
                 // The control state does not signal when the limit on watched buckets clears, so
                 // also poll.
-                let _time_to_look =
-                    tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
+                let _changed_or_timed_out = tokio::time::timeout(
+                    std::time::Duration::from_secs(1),
+                    control_changes.changed(),
+                )
+                .await;
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{Watched, Watches};
+use super::{WatchedBucket, Watches};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_kv::requests::Value;
@@ -16,7 +16,7 @@ use ringfort_runtime::error::NodeError;
 
 pub struct Waiter {
     keys: Keys,
-    watched: Arc<Watched>,
+    watched: Arc<WatchedBucket>,
     bucket: String,
     key: Key,
     read: watch::Receiver<Option<Arc<Object>>>,
@@ -64,11 +64,13 @@ impl Waiter {
             .into_iter()
             .flat_map(|known| known.object.live(known.now_ms));
         let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
+
         loop {
-            let left = ends_ms.map_or(Duration::MAX, |ends_ms| {
+            let remaining = ends_ms.map_or(Duration::MAX, |ends_ms| {
                 Duration::from_millis(ends_ms.saturating_sub(WallTime::now().as_millis()) + 1)
             });
-            let signal = tokio::time::timeout(left, self.read.changed()).await;
+            let signal = tokio::time::timeout(remaining, self.read.changed()).await;
+
             // The driver's read may have begun before this request's own.
             let is_current = |object: &Arc<Object>| {
                 self.keys
@@ -82,7 +84,8 @@ impl Waiter {
                 (Ok(Ok(())), None) if state.is_empty() => None,
                 _ => self.keys.get_watched(&self.bucket, &self.key).await?,
             };
-            // A closed signal: the node stops, or the bucket was replaced.
+
+            // The signal closes when the node stops or the bucket is replaced.
             if Keys::state_of(found.as_ref()) != state || matches!(signal, Ok(Err(_))) {
                 return Ok(found);
             }
@@ -93,6 +96,7 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         let mut clients = self.watched.clients.lock();
+
         // Under the lock, so that the last of several that end together sees itself as the last.
         drop(std::mem::replace(&mut self.read, watch::channel(None).1));
         clients.waited_at = SteadyTime::now();
