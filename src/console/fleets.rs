@@ -6,6 +6,7 @@ use axum::http::Uri;
 
 use crate::fleets::devices::{Devices, IdPattern, PresenceFilter};
 use crate::form;
+use crate::form::stale;
 use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -111,7 +112,8 @@ impl FleetsPage {
         };
         let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
 
-        if is_untouched("volume") {
+        // The volume has its own command, which would conflict with a concurrent change of it.
+        if is_untouched("volume") || stale::is_untouched(form, "volume") {
             document.volume = None;
         }
         if is_untouched("read") {

@@ -31,6 +31,8 @@ use ringfort_proto::control;
 const PAGE_FIELD: &str = "_page";
 /// These parameters report an earlier success, which must not stand beside a later refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
+/// An edit is repeated only after a change that has arrived within milliseconds.
+const EDIT_ATTEMPTS_MAX: usize = 3;
 
 pub struct Responder {
     node: Node,
@@ -137,19 +139,20 @@ impl Responder {
             pages,
         };
 
-        let is_edit = submission.fields.has(stale::SHOWN_FIELD);
-        if is_edit {
-            match self.check_edit(visitor, &submission, &current_url).await {
-                // The control group refuses the edit if a change arrives after this check.
-                Ok(base) => parts.extensions.insert(visitor.visit.caller.based_on(base)),
+        parts.extensions.insert(Snapshot(current_url.clone()));
+        let mut response = if submission.fields.has(stale::SHOWN_FIELD) {
+            match self
+                .run_edit(visitor, &submission, &current_url, parts, next)
+                .await
+            {
+                Ok(response) => response,
                 Err(problem) => {
                     return self.show_refusal(visitor, &submission, problem, None).await;
                 }
-            };
-        }
-
-        parts.extensions.insert(Snapshot(current_url.clone()));
-        let mut response = next.run(Request::from_parts(parts, ().into())).await;
+            }
+        } else {
+            next.run(Request::from_parts(parts, ().into())).await
+        };
 
         let refusal = response.extensions_mut().remove();
         let current_url = response
@@ -167,14 +170,6 @@ impl Responder {
                 self.show_refusal(visitor, &submission, problem, Some(page))
                     .await
             }
-            Some(Refused(problem)) if is_edit && problem.code == stale::CONFLICT => {
-                // Repeat the check, because its error names the field that has changed.
-                let checked = self
-                    .check_edit(visitor, &submission, &visit.current_url)
-                    .await;
-                let problem = checked.err().unwrap_or(problem);
-                self.show_refusal(visitor, &submission, problem, None).await
-            }
             Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
                 let page = complete(&dispatch::read_html(response.into_body()).await?, &visit)?;
@@ -182,6 +177,47 @@ impl Responder {
             }
             None => complete_response(response, &visit).await,
         }
+    }
+
+    /// Runs the handler of an edit, unless the form is stale. If the control group refuses the edit
+    /// because a change has arrived after the check, the form is checked again: that change may be
+    /// the same edit, submitted twice.
+    async fn run_edit(
+        &self,
+        visitor: &Visitor,
+        submission: &Submission,
+        url: &str,
+        parts: Parts,
+        next: Next,
+    ) -> Result<Response, Problem> {
+        let mut is_partly_saved = false;
+        let mut conflict = stale::keeps_changing();
+
+        for _ in 0..EDIT_ATTEMPTS_MAX {
+            let caller = match self.check_edit(visitor, submission, url).await {
+                Ok(base) => visitor.visit.caller.based_on(base),
+                Err(problem) => {
+                    conflict = problem;
+                    break;
+                }
+            };
+
+            let mut request = Request::from_parts(parts.clone(), ().into());
+            request.extensions_mut().insert(caller.clone());
+            let response = next.clone().run(request).await;
+
+            let refusal = response.extensions().get();
+            if refusal.is_none_or(|Refused(problem)| problem.code != stale::CONFLICT) {
+                return Ok(response);
+            }
+            is_partly_saved |= caller.has_changed_base();
+        }
+
+        Err(if is_partly_saved {
+            stale::partly_saved(conflict)
+        } else {
+            conflict
+        })
     }
 
     /// Fails if the form would undo a change on the page at `url`. Otherwise returns a control

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::admission::share::Share;
 use crate::control::access_revoked_error;
@@ -45,12 +46,23 @@ pub struct Caller {
     /// called its handler.
     pub outer_token: Option<u64>,
     /// See [`Self::based_on`].
-    pub base: Option<BaseState>,
+    pub base: Option<Arc<BaseState>>,
 }
 
 /// The control state from which a caller has derived its changes.
-#[derive(Clone, PartialEq, Eq)]
-pub struct BaseState(pub Arc<State>);
+pub struct BaseState {
+    pub state: Arc<State>,
+    /// Whether one of the caller's commands has changed something.
+    pub has_changed: AtomicBool,
+}
+
+impl PartialEq for BaseState {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+}
+
+impl Eq for BaseState {}
 
 impl std::fmt::Debug for BaseState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -90,9 +102,19 @@ impl Caller {
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
-            base: Some(BaseState(state)),
+            base: Some(Arc::new(BaseState {
+                state,
+                has_changed: false.into(),
+            })),
             ..self.clone()
         }
+    }
+
+    /// Whether this caller has changed the control state since [`Self::based_on`].
+    pub fn has_changed_base(&self) -> bool {
+        self.base
+            .as_ref()
+            .is_some_and(|base| base.has_changed.load(Ordering::Relaxed))
     }
 
     /// The token or session; `None` for the local owner and for anonymous callers.

@@ -2,14 +2,14 @@
 //! caller, which adds an entry to the audit log.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::caller::{BaseState, Caller};
+use crate::caller::Caller;
 use crate::cluster::status::PeerStatuses;
 use crate::cluster::view::View;
 use crate::control::catch_ups::CatchUps;
@@ -258,14 +258,21 @@ impl Control {
     ) -> Result<Applied, NodeError> {
         let command = match &caller.base {
             // Editing must stay possible while an update is unfinished.
-            Some(BaseState(base)) if base.level() >= Level::FOUR => {
-                command.if_unchanged_since(base)
+            Some(base) if base.state.level() >= Level::FOUR => {
+                command.if_unchanged_since(&base.state)
             }
             Some(_) | None => command,
         };
 
         let audited = command.with_audit(caller.by(), audit_text, record);
-        Ok(self.group.propose(audited).await?)
+        let applied = self.group.propose(audited).await?;
+
+        if let Some(base) = &caller.base
+            && applied != Applied::Unchanged
+        {
+            base.has_changed.store(true, Ordering::Relaxed);
+        }
+        Ok(applied)
     }
 
     /// Checks that the caller of an open request has not lost access since the request began.

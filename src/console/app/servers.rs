@@ -3,6 +3,7 @@
 
 use crate::form::Form;
 use ringfort_apps::servers::Address;
+use ringfort_base::codec;
 use ringfort_node::Node;
 use ringfort_proto::app::Server;
 use ringfort_proto::control::secret::Secret;
@@ -15,6 +16,9 @@ pub struct ServerForm {
     /// Empty if the URL has a path.
     pub url: String,
     pub has_path: bool,
+    /// Stands in for a URL that is not shown, so that a save detects a newer one. It is keyed, so
+    /// the path cannot be guessed from it.
+    pub url_digest: String,
     pub header: String,
 }
 
@@ -23,11 +27,12 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            form.url = if form.has_path {
-                String::new()
-            } else {
-                server.url
-            };
+            if !form.has_path {
+                form.url = server.url;
+            } else if let Some(identity) = &node.control.state().birth {
+                let parts = [b"server form".as_slice(), server.url.as_bytes()];
+                form.url_digest = codec::hex(&identity.context_secret().reveal().mac_16(&parts));
+            }
             form.header = server.header;
         }
         form

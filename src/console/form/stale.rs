@@ -78,6 +78,22 @@ pub fn form_is_gone() -> Problem {
     Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
 }
 
+/// The refusal of a form that has lost against other changes at every attempt.
+pub fn keeps_changing() -> Problem {
+    let detail = "somebody else keeps changing this; nothing was saved; save again";
+    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
+}
+
+/// The refusal of a form that takes several commands, after the first has taken effect.
+pub fn partly_saved(conflict: Problem) -> Problem {
+    let detail = "somebody changed this at the same time, so only a part of your changes was saved; check the form, \
+                  and save again to replace their change";
+    Problem {
+        detail: detail.to_owned(),
+        ..conflict
+    }
+}
+
 /// Whether a field came back as it was shown.
 pub fn is_untouched(submitted: &Form, name: &str) -> bool {
     was_shown(submitted, &digest(name, submitted.all(name)))

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::caller::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
+use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
@@ -59,11 +60,32 @@ impl Control {
         &self,
         caller: &Caller,
         name: &str,
+        options: BucketOptions,
+    ) -> Result<bool, NodeError> {
+        // Unset options must keep the newest definition's values, so the command is conditional on
+        // the definition that was read. The loop repeats only after another change has succeeded.
+        loop {
+            self.group.catch_up().await?;
+            // A caller that has its own base handles a conflict itself.
+            let rebased = caller.base.is_none().then(|| caller.based_on(self.state()));
+
+            let author = rebased.as_ref().unwrap_or(caller);
+            match self.try_put_bucket(author, name, options.clone()).await {
+                Err(NodeError::Control(Refused::Rejected {
+                    reason: Reason::VersionChanged,
+                    ..
+                })) if rebased.is_some() => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_put_bucket(
+        &self,
+        caller: &Caller,
+        name: &str,
         mut options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // Unset options must keep the newest definition's values, not those of a stale copy.
-        // Without a leader the change would fail anyway.
-        self.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
             return Err(NodeError::Control(Refused::BadName(

@@ -336,8 +336,8 @@ async fn of_two_simultaneous_edits_one_is_refused() {
         if *url == "/application" {
             opened = opened.with("secret", "a b");
         }
-        // Settings are saved one by one, so only two edits of the same one conflict.
-        let mine = if *url == "/settings/backups" {
+        // These fields are saved one by one, so only two edits of the same one conflict.
+        let mine = if ["/fleets/odd", "/settings/backups"].contains(url) {
             (theirs.0, "4")
         } else {
             *mine
@@ -351,6 +351,63 @@ async fn of_two_simultaneous_edits_one_is_refused() {
     }
 
     assert_eq!(faults, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_that_is_submitted_twice_is_no_conflict() {
+    let fixture = Fixture::start().await;
+    let url = "/sinks/erp";
+    let edit = button(url, &fixture.admin.page(url).await, "Save").with("keep", "2d");
+
+    assert_eq!(race(&fixture, [edit.clone(), edit]).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_over_a_newer_url_that_is_not_shown_is_refused() {
+    let fixture = Fixture::start().await;
+    let open = async || {
+        button(
+            "/application",
+            &fixture.admin.page("/application").await,
+            "Save",
+        )
+    };
+    let save = async |form: Submission, path: &str| {
+        let url = format!("http://127.0.0.1:9/{path}");
+        let form = form.with("url", &url).with("secret", "a b");
+        fixture.admin.submit(&form).await.status
+    };
+    assert_eq!(save(open().await, "first").await, 303);
+
+    let opened = open().await;
+    assert_eq!(save(opened.clone(), "theirs").await, 303);
+
+    assert_eq!(save(opened, "mine").await, 412);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn simultaneous_requests_for_two_options_of_a_bucket_set_both() {
+    let fixture = Fixture::start().await;
+    let path = "/v1/buckets/odd";
+    let put = async |body| {
+        crate::support::call(&fixture.owner, "PUT", path, &[], body)
+            .await
+            .status
+    };
+    let get = async || {
+        crate::support::call(&fixture.owner, "GET", path, &[], "")
+            .await
+            .json()
+    };
+    let before = get().await;
+
+    let statuses = tokio::join!(put(r#"{"ttl":"9d"}"#), put(r#"{"class":"critical"}"#));
+
+    assert_eq!(statuses, (200, 200));
+    let after = get().await;
+    for option in ["ttl", "class"] {
+        assert_ne!(after[option], before[option], "{after}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
