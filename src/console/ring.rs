@@ -242,10 +242,11 @@ fn summarize(
     are_all_up: bool,
 ) -> (&'static str, String) {
     let partitions = |count: usize| show::plural(count as u64, "part", "parts");
+    // A transition may end before its last copy is complete, so count the copies, as the tables do.
     let moving = ring
         .partitions
         .iter()
-        .filter(|partition| partition.next.is_some())
+        .filter(|partition| awaits_copy(&partition.now, partition.next.as_ref()))
         .count();
 
     match (below, lost) {
@@ -264,7 +265,7 @@ fn summarize(
             ),
         ),
         // A new owner counts as a missing copy until it has compared its data with the others.
-        (_, 0) if moving > 0 && (below == 0 || are_all_up) => (
+        (_, 0) if moving > 0 && !ring.at_rest && (below == 0 || are_all_up) => (
             "ok",
             format!(
                 "All data is available. {} of it are moving to other machines.",
@@ -296,6 +297,12 @@ pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
     partitions
         .filter(|partition| is_arriving(&partition.now, partition.next.as_ref(), id))
         .count()
+}
+
+/// Whether any owner of a partition still has to receive its copy.
+fn awaits_copy(now: &ListView, next: Option<&ListView>) -> bool {
+    let owners = &next.unwrap_or(now).owners;
+    owners.iter().any(|id| is_arriving(now, next, *id))
 }
 
 fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
@@ -545,15 +552,28 @@ pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
-        use super::{ListView, NodeId, is_arriving};
+    use super::{ListView, NodeId, awaits_copy, is_arriving};
 
-        let list = |owners: &[u64], synced: &[u64]| ListView {
+    fn list(owners: &[u64], synced: &[u64]) -> ListView {
+        ListView {
             owners: owners.iter().copied().map(NodeId).collect(),
             synced: synced.iter().copied().map(NodeId).collect(),
             struck: false,
-        };
+        }
+    }
+
+    #[test]
+    fn a_part_moves_until_its_last_copy_is_complete_whatever_its_phase() {
+        let before = list(&[4, 1, 2], &[1, 2, 4]);
+        let after = list(&[3, 1, 2], &[1, 2]);
+
+        assert!(awaits_copy(&before, Some(&after)));
+        assert!(awaits_copy(&after, None));
+        assert!(!awaits_copy(&before, Some(&list(&[1, 2, 4], &[]))));
+    }
+
+    #[test]
+    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
         let now = list(&[4, 1, 2, 3], &[1, 2, 3, 4]);
         let next = list(&[3, 1, 2], &[]);
 

@@ -149,7 +149,7 @@ impl TimelineFilterForm {
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
         let until_ms =
             Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
-        let phrase = Phrase::new(&self.text);
+        let phrase = Phrase::new(first_entry_of(&self.text));
         Filter {
             since_ms,
             until_ms,
@@ -295,6 +295,15 @@ pub fn says(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
+/// A cell shows an entry and its cause, which is another entry. Returns the first of them in a text
+/// that was copied from a cell.
+fn first_entry_of(copied: &str) -> &str {
+    let mut entries = copied.split("Because:");
+    entries
+        .find(|text| !text.trim().is_empty())
+        .unwrap_or(copied)
+}
+
 /// Returns the URL fragment of an entry.
 pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
@@ -344,5 +353,19 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
         more: timeline.more,
         unanswered,
         names,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::first_entry_of;
+
+    #[test]
+    fn a_copied_cell_is_searched_by_its_first_entry() {
+        assert_eq!(
+            first_entry_of("n4 is up. Because: n4 started."),
+            "n4 is up. "
+        );
+        assert_eq!(first_entry_of("Because: n4 started."), " n4 started.");
     }
 }

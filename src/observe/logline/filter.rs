@@ -197,16 +197,16 @@ fn display_text(record: &Record) -> String {
             .collect()
     };
 
+    let Record {
+        message, target, ..
+    } = record;
     let fields = fields_except(&[]);
     let spans = record.spans.join(" › ");
     let console = match (record.fields.get("by"), record.fields.get("what")) {
         (Some(by), Some(what)) => format!("{by}: {what}{}", fields_except(&["by", "what"])),
-        _ => format!("{spans} ·{fields}"),
+        _ => format!("{message} {spans} ·{fields}"),
     };
-    format!(
-        "{}\n{} {spans}{fields}\n{console}",
-        record.target, record.message
-    )
+    format!("{message} {spans}{fields} {target}\n{console} {target}")
 }
 
 /// Builds a search for the longest ASCII word of a text, in any letter case. It works on encoded

@@ -148,7 +148,13 @@ async fn a_search_finds_the_text_of_a_row_and_a_cut_download_says_so() {
         (1..=1200).map(|number| line(start_ms() + number, Level::Info, "noise", ("n", "1")));
     let (_node, browser) = start_with_log(dir.path(), [crash].into_iter().chain(noise)).await;
 
-    for text in ["sigsegv", "machine%3Dn3", "ended+", "LEFEVRE"] {
+    for text in [
+        "sigsegv",
+        "machine%3Dn3",
+        "ended+",
+        "LEFEVRE",
+        "SIGSEGV+machine%3Dn3+planted",
+    ] {
         let page = browser
             .page(&format!("/logs?target=planted&text={text}"))
             .await;
