@@ -645,32 +645,32 @@ mod tests {
             let problem = fuzz_request_body(text.as_bytes()).unwrap_err();
             (problem.status.as_u16(), problem.code, problem.detail)
         };
-        let says = |text: &str, status, code, detail: &str| {
-            let (was, its, words) = refused(text);
+        let assert_refused = |text: &str, status, code, detail: &str| {
+            let (actual_status, actual_code, message) = refused(text);
             assert!(
-                (was, its) == (status, code) && words.contains(detail),
-                "{was} {its} {words}"
+                (actual_status, actual_code) == (status, code) && message.contains(detail),
+                "{actual_status} {actual_code} {message}"
             );
         };
-        says(
+        assert_refused(
             r#"{"ops":7}"#,
             422,
             "bad_document",
             "`ops`: invalid type: integer `7`, expected a sequence",
         );
-        says(
+        assert_refused(
             &document(BATCH_OPS_MAX, r#"{"op":"get"}"#),
             422,
             "bad_document",
             "missing field `bucket`",
         );
-        says(
+        assert_refused(
             &document(BATCH_OPS_MAX + 1, r#"{"op":"#),
             400,
             "bad_json",
             "line 1 column ",
         );
-        says(
+        assert_refused(
             &document(BATCH_OPS_MAX + 1, "{}"),
             422,
             "too_many_operations",

@@ -53,14 +53,14 @@ pub(crate) fn routes() -> Routes {
                 ID_PATH,
                 Need::ReadValues,
                 "Get the current and next holder of an id",
-                look_up,
+                lookup,
             )
             .counted_as(Operation::Get)
             .touching(Touches::Id)
             .with_direct_handler(|node, request| {
-                Box::pin(look_up(State(node), request).map(IntoResponse::into_response))
+                Box::pin(lookup(State(node), request).map(IntoResponse::into_response))
             })
-            .described(described::look_up),
+            .described(described::lookup),
             Route::post(
                 ID_PATH,
                 Need::WriteValues,
@@ -373,7 +373,7 @@ async fn release(
     }
 }
 
-async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
+async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
     let (name, id) = parse_target(request.uri())?;
     Ok(Json(node.registers.look_up(&name, &id).await?.0))
 }

@@ -69,7 +69,7 @@ fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Oper
     read_operation(parameters, &[&failures, responses].concat())
 }
 
-pub(super) fn look_up() -> OperationSpec {
+pub(super) fn lookup() -> OperationSpec {
     read_operation(
         &[],
         &[(
