@@ -90,7 +90,7 @@ impl Knowledge {
         })
     }
 
-    fn judge(&self, is_on: bool, every: Duration, now_ms: u64) -> Verdict {
+    fn evaluate(&self, is_on: bool, every: Duration, now_ms: u64) -> Verdict {
         // A backup that starts after the alarm was raised may fail again, so only its end clears
         // the alarm.
         let is_underway =
@@ -238,7 +238,7 @@ impl Backups {
             knowledge.needed_since_ms = previous_ms;
         }
         knowledge.needed_since_ms = knowledge.needed_since_ms.min(now_ms);
-        knowledge.verdict = knowledge.judge(is_on, every, now_ms);
+        knowledge.verdict = knowledge.evaluate(is_on, every, now_ms);
 
         let is_needed = knowledge.verdict == Verdict::Missing
             || knowledge
@@ -264,10 +264,8 @@ impl Backups {
     pub(super) fn record_survey(&self, machines: &[MachineBackups], is_complete: bool) {
         let now_ms = WallTime::now().as_millis();
         let mut knowledge = self.coverage.knowledge.lock();
-        let earlier = knowledge
-            .survey
-            .filter(|_| !is_complete)
-            .unwrap_or_default();
+        let earlier = if is_complete { None } else { knowledge.survey };
+        let earlier = earlier.unwrap_or_default();
         let times = machines
             .iter()
             .filter_map(MachineBackups::newest_ms)
@@ -295,7 +293,7 @@ impl Backups {
 
         let is_on = self.is_on() || survey.is_on;
         let (state, text) = match (
-            knowledge.judge(is_on, self.configuration.now().backup_every, now_ms),
+            knowledge.evaluate(is_on, self.configuration.now().backup_every, now_ms),
             age,
         ) {
             (Verdict::Off, _) if self.control.state().is_restored_copy() => (
@@ -358,16 +356,16 @@ mod tests {
 
     #[test]
     fn a_backup_is_missing_only_after_the_machines_had_time_to_make_one() {
-        let judge = |knowledge: Knowledge, after_ms| {
-            knowledge.judge(true, Duration::from_millis(DAY), START + after_ms)
+        let evaluate = |knowledge: Knowledge, after_ms| {
+            knowledge.evaluate(true, Duration::from_millis(DAY), START + after_ms)
         };
         let none = with_data(Survey::default(), Verdict::Pending);
         assert_eq!(
-            [29, 31].map(|minutes| judge(none, minutes * MINUTE)),
+            [29, 31].map(|minutes| evaluate(none, minutes * MINUTE)),
             [Verdict::Pending, Verdict::Missing]
         );
         assert_eq!(
-            judge(
+            evaluate(
                 Knowledge {
                     has_data: false,
                     ..none
@@ -377,7 +375,7 @@ mod tests {
             Verdict::Empty
         );
         assert_eq!(
-            judge(
+            evaluate(
                 Knowledge {
                     survey: None,
                     ..none
@@ -387,7 +385,7 @@ mod tests {
             Verdict::Pending
         );
         assert_eq!(
-            none.judge(false, Duration::from_millis(DAY), START + DAY),
+            none.evaluate(false, Duration::from_millis(DAY), START + DAY),
             Verdict::Off
         );
 
@@ -396,11 +394,11 @@ mod tests {
             ..Survey::default()
         };
         assert_eq!(
-            judge(with_data(running, Verdict::Pending), DAY),
+            evaluate(with_data(running, Verdict::Pending), DAY),
             Verdict::Pending
         );
         assert_eq!(
-            judge(with_data(running, Verdict::Missing), DAY),
+            evaluate(with_data(running, Verdict::Missing), DAY),
             Verdict::Missing
         );
 
@@ -412,7 +410,7 @@ mod tests {
             Verdict::Recent,
         );
         assert_eq!(
-            [2, 3].map(|days| judge(one, days * DAY)),
+            [2, 3].map(|days| evaluate(one, days * DAY)),
             [Verdict::Recent, Verdict::Missing]
         );
     }

@@ -118,9 +118,11 @@ impl Job {
             total,
         } = *self.position.lock();
         let elapsed_ms = time::millis(since.elapsed());
-        let whole_ms = self
-            .extrapolate(elapsed_ms)
-            .filter(|_| since.elapsed() >= ESTIMATE_AFTER);
+        let whole_ms = if since.elapsed() >= ESTIMATE_AFTER {
+            self.extrapolate(elapsed_ms)
+        } else {
+            None
+        };
         BackupProgress {
             name: self.name.clone(),
             step,

@@ -242,10 +242,8 @@ impl Backups {
                 }
             }
 
-            if let Some(groups) = access
-                .user_groups
-                .get(&name)
-                .filter(|_| current.groups_of(&name).is_empty())
+            if let Some(groups) = access.user_groups.get(&name)
+                && current.groups_of(&name).is_empty()
             {
                 self.control
                     .submit(

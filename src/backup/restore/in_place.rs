@@ -30,11 +30,11 @@ impl RestoreOptions {
                 .any(|restore| restore.closed.contains(*name));
             state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
         };
-        let replaced = self
-            .target()
-            .filter(|_| self.replace)
-            .filter(has_content)
-            .map(str::to_owned);
+        let replaced = if self.replace {
+            self.target().filter(has_content).map(str::to_owned)
+        } else {
+            None
+        };
 
         if let Some(name) = &replaced {
             self.called = Some(staging_bucket(name));

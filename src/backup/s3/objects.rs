@@ -44,10 +44,11 @@ impl Object {
     /// The query that addresses its content. It names a version only if it must, because that needs
     /// more permissions.
     pub fn query(&self) -> Option<(&str, &str)> {
-        self.versions
-            .first()
-            .filter(|_| self.is_hidden)
-            .map(|id| ("versionId", id.as_str()))
+        if !self.is_hidden {
+            return None;
+        }
+
+        self.versions.first().map(|id| ("versionId", id.as_str()))
     }
 }
 

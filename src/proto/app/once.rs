@@ -66,10 +66,10 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     pub(super) fn of(stored: &str) -> Self {
         let has_scope = !stored.contains('/');
-        let (key, argument) = stored
-            .split_at_checked(SCOPED_KEY_BYTES)
-            .filter(|_| has_scope)
-            .unwrap_or((stored, ""));
+        let (key, argument) = match stored.split_at_checked(SCOPED_KEY_BYTES) {
+            Some(parts) if has_scope => parts,
+            _ => (stored, ""),
+        };
 
         let [key @ .., _, _, _, _] = checksum::sha256_16(&[key.as_bytes()]);
         let [a, b, c, d, ..] = checksum::sha256_16(&[argument.as_bytes()]);

@@ -371,9 +371,11 @@ impl Turn {
 
     /// `None` unless the object remembers the call's `once` key.
     fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
-        let once = self
-            .once_key()
-            .filter(|_| !Mutant::ForgetAOnceKey.is_on())?;
+        let once = self.once_key()?;
+        if Mutant::ForgetAOnceKey.is_on() {
+            return None;
+        }
+
         let found = match self
             .row
             .done

@@ -32,9 +32,12 @@ pub enum Liveness {
 /// `state` must be current, or this could finish a later update. No member that is up may run an
 /// unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
-    let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else {
+    let Some(format) = Level::OLDEST.format() else {
         return RaiseStep::Done;
     };
+    if !super::is_pending(state) {
+        return RaiseStep::Done;
+    }
 
     let older: Vec<_> = members(state)
         .filter(|(_, member)| !release::is_supported(&member.release))

@@ -202,7 +202,7 @@ impl<R: BufRead> Body<R> {
         let repeated = self
             .repeated_header
             .map(|line| format!("line {line} repeats the header, so it was left out"));
-        let footer = self.ahead.front().filter(|_| self.skip_footer.is_some());
+        let footer = self.skip_footer.as_ref().and(self.ahead.front());
         repeated.into_iter().chain(
             footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
         )

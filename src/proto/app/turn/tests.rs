@@ -115,7 +115,7 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
 }
 
 #[test]
-fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_look() {
+fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_check() {
     let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
     assert_eq!(
         [1 << 40, 5, 6].map(|now_ms| turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0),
