@@ -18,10 +18,11 @@ pub(crate) fn text<'h>(
     headers: &'h HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'h str>, Problem> {
-    let bad = || Problem::bad_request("bad_header", format!("the header {name} is not plain text"));
+    let not_text =
+        || Problem::bad_request("bad_header", format!("the header {name} is not plain text"));
     headers
         .get(name)
-        .map(|value| value.to_str().map_err(|_invalid| bad()))
+        .map(|value| value.to_str().map_err(|_invalid| not_text()))
         .transpose()
 }
 
@@ -31,7 +32,7 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     check_content_type(content_type).map_err(NodeError::from)?;
     let coding = text(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
     coding::join(content_type, coding)
-        .map_err(|bad| Problem::bad_request("bad_header", bad.to_string()))
+        .map_err(|error| Problem::bad_request("bad_header", error.to_string()))
 }
 
 pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
@@ -73,10 +74,11 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 
 /// Returns the items of a comma-separated header, from all its occurrences.
 pub(crate) fn comma_separated(headers: &HeaderMap, name: &str) -> Vec<String> {
-    let all = headers
+    let items = headers
         .get_all(name)
         .iter()
         .flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned())
+    items
+        .map(|item| String::from_utf8_lossy(item.trim_ascii()).into_owned())
         .collect()
 }

@@ -198,10 +198,12 @@ fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Operat
 
 /// Builds an id such as `put_v1_kv_bucket_key`.
 fn operation_id(method: &str, path: &str) -> String {
-    let words = path
+    let segments = path
         .split(['/', '{', '}', '.'])
-        .filter(|word| !word.is_empty());
-    words.fold(method.to_ascii_lowercase(), |id, word| id + "_" + word)
+        .filter(|segment| !segment.is_empty());
+    segments.fold(method.to_ascii_lowercase(), |id, segment| {
+        id + "_" + segment
+    })
 }
 
 fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Value {

@@ -43,17 +43,18 @@ pub(crate) fn apply_to_response(
 }
 
 pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
-    let named = crate::headers::comma_separated(request, "if-match");
+    let tags = crate::headers::comma_separated(request, "if-match");
 
     // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a
     // range.
-    let matches_weakly = |named: &str| {
-        !request.contains_key("range") && named.strip_prefix("W/").is_some_and(|tag| etag == tag)
+    let matches_weakly = |tag: &str| {
+        !request.contains_key("range")
+            && tag.strip_prefix("W/").is_some_and(|strong| etag == strong)
     };
-    named.is_empty()
-        || named
+    tags.is_empty()
+        || tags
             .iter()
-            .any(|named| named == "*" || etag == named || matches_weakly(named))
+            .any(|tag| tag == "*" || etag == tag || matches_weakly(tag))
 }
 
 const PARAMETERS: &[Parameter] = &[

@@ -464,12 +464,12 @@ pub async fn program_heartbeat(
 ) -> Result<Json<ProgramLease>, Problem> {
     let ProgramHeartbeat {
         life,
-        patience,
+        patience: timeout,
         url,
     } = body::document(&node, &headers, body).await?;
     let name = name_in_path(&uri)?;
     let is_new = life.is_none();
-    let patience_ms = patience
+    let timeout_ms = timeout
         .map(|text| duration_ms("patience", &text, TIMEOUT_MS))
         .transpose()?;
 
@@ -480,11 +480,11 @@ pub async fn program_heartbeat(
                 doing: "asking for randomness",
                 source,
             })?;
-            Life::new(&name, patience_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
+            Life::new(&name, timeout_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
         }
     };
 
-    if life.name != name || patience_ms.is_some_and(|ms| ms != life.patience_ms) {
+    if life.name != name || timeout_ms.is_some_and(|ms| ms != life.patience_ms) {
         return Err(TaskError::invalid(
             "life",
             "keeps the name and the patience that it began with",
