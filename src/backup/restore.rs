@@ -289,12 +289,12 @@ impl Backups {
             .without
             .iter()
             .find(|name| wanted.iter().all(|head| head.name != **name));
-        if let Some(bucket) = options
-            .bucket
-            .as_ref()
-            .filter(|_| wanted.is_empty())
-            .or(unknown)
-        {
+        let unmatched_bucket = if wanted.is_empty() {
+            options.bucket.as_ref()
+        } else {
+            None
+        };
+        if let Some(bucket) = unmatched_bucket.or(unknown) {
             let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
             let flag = if wanted.is_empty() && options.bucket.is_some() {
                 "--bucket"

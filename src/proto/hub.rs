@@ -120,7 +120,7 @@ pub enum HubCommand {
     Decide { id: String, status: RequestStatus },
 }
 
-/// What a response has brought that the admin has not been told yet.
+/// The news from a response that has not yet been reported to the admin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct News {
     pub request: Option<BundleRequest>,

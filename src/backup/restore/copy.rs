@@ -108,9 +108,12 @@ impl Backups {
             .sections
             .settings
             .contains_key(BACKUP_KEY);
-        let Some(key) = contents.backup_key(options).filter(|_| is_unset) else {
+        let Some(key) = contents.backup_key(options) else {
             return Ok(());
         };
+        if !is_unset {
+            return Ok(());
+        }
 
         self.configuration
             .set(caller, &[(BACKUP_KEY, &key)])

@@ -162,10 +162,11 @@ impl Backups {
             .map(|schedule| schedule.dir)
             .into_iter()
             .chain([self.default_path()]);
-        let paths: Vec<_> = dirs
-            .filter(|_| is_backup_name)
-            .map(|dir| dir.join(name))
-            .collect();
+        let paths: Vec<_> = if is_backup_name {
+            dirs.map(|dir| dir.join(name)).collect()
+        } else {
+            Vec::new()
+        };
 
         let open = move || {
             let is_missing = |opened: &io::Result<File>| {

@@ -469,10 +469,12 @@ impl Turn {
         }));
 
         let keeps_timer = is_call && wake_at == old.wake_at;
-        let failure = old
-            .failure
-            .take()
-            .filter(|_| keeps_timer || self.blocked.is_some());
+        let old_failure = old.failure.take();
+        let failure = if keeps_timer || self.blocked.is_some() {
+            old_failure
+        } else {
+            None
+        };
         let seed = match old.seed.zip(old.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, at)) if self.trigger == Trigger::Timer => {

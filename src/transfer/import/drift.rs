@@ -125,11 +125,11 @@ pub(super) async fn find_lost_column(
     let mut replaces_other_row = false;
     let visit = |key: &[u8], object: &Object| {
         let is_needed = moved_key.is_some() || is_replaced(key);
-        if let Some(row) = object
-            .live(0)
-            .next()
-            .filter(|_| is_needed)
-            .and_then(|value| parse(&value.live(0)?.1.0))
+        if is_needed
+            && let Some(row) = object
+                .live(0)
+                .next()
+                .and_then(|value| parse(&value.live(0)?.1.0))
         {
             let cell = columns.first().and_then(|name| row.get(name)?.as_str());
             let is_keyed_alike =

@@ -433,7 +433,11 @@ fn find_irregular_layout(
 
     // Check for a header that lacks its first name. A sheet cannot have one, because each name is
     // above its own column.
-    for separator in separators.iter().copied().filter(|_| shape.sheet.is_none()) {
+    for separator in separators.iter().copied() {
+        if shape.sheet.is_some() {
+            break;
+        }
+
         let records = sample.records(separator);
         let Some((names, rows)) = records.split_first() else {
             continue;
