@@ -436,75 +436,12 @@ fn plant(data: &Path) -> [String; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_page() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let [journal, peer, repair] = plant(&data);
     let node = Node::start(&data).await;
-    let found = async |query: &str| -> Vec<String> {
-        let reply = call(
-            &node.owner(),
-            "GET",
-            &format!("/v1/crashes?{query}"),
-            &[],
-            "",
-        )
-        .await;
-        assert_eq!(reply.status, 200, "{query}: {reply:?}");
-        let all = reply.json();
-        assert_eq!(all["unheard"], json!([]), "{all:#}");
-        all["crashes"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|crash| crash["id"].as_str().unwrap().to_owned())
-            .collect()
-    };
-    let all = [&repair, &peer, &journal];
-    for (query, wanted) in [
-        ("", &all[..]),
-        ("text=&regex=&kind=&node=", &all[..]),
-        ("kind=panic", &[&repair, &journal]),
-        ("node=8", &[&peer, &journal]),
-        ("node=old&kind=panic", &[&journal]),
-        ("since=2026-11-02", &[&repair, &peer]),
-        ("since=2026-11-02&until=2026-11-02", &[&peer]),
-        ("until=2026-11-02T23:58Z", &[&journal]),
-        // In the reason, the backtrace, the log; its kind.
-        ("text=OUT%20OF", &[&journal]),
-        ("text=net::peer::work", &[&peer]),
-        ("text=the%20node::repair%20took", &[&repair]),
-        ("regex=%5Ewatchdog%24", &[&peer]),
-        ("regex=::work%24", &all[..]),
-        (
-            "regex=(journal%7Crepair)%20took%20%5Cd%7B4%7D&kind=panic&node=8",
-            &[&journal],
-        ),
-        ("regex=(a*)*(a*)*b%24", &[]),
-        ("text=nothing%20says%20so", &[]),
-    ] {
-        let wanted: Vec<String> = wanted.iter().map(|id| (*id).clone()).collect();
-        assert_eq!(found(query).await, wanted, "{query}");
-    }
-    for (bad, says) in [
-        ("kind=x", "kind"),
-        ("since=x", "since"),
-        ("regex=(", "regex"),
-        ("regex=a%7B99999%7D%7B99999%7D", "regex"),
-        (&format!("text={}", "x".repeat(300)), "text"),
-        ("q=1", "q"),
-    ] {
-        let reply = call(&node.owner(), "GET", &format!("/v1/crashes?{bad}"), &[], "").await;
-        assert_eq!(reply.status, 400, "{bad}");
-        assert!(
-            reply.json()["detail"]
-                .as_str()
-                .unwrap()
-                .contains(&format!("`{says}`")),
-            "{reply:?}"
-        );
-    }
+    check_search_over_http(&node, [&journal, &peer, &repair]).await;
 
     let url = node.url().await;
     let token = node.token("sam", &["support"]).await;
@@ -574,6 +511,72 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
         "{page}"
     );
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);
+}
+
+async fn check_search_over_http(node: &Node, [journal, peer, repair]: [&String; 3]) {
+    let found = async |query: &str| -> Vec<String> {
+        let reply = call(
+            &node.owner(),
+            "GET",
+            &format!("/v1/crashes?{query}"),
+            &[],
+            "",
+        )
+        .await;
+        assert_eq!(reply.status, 200, "{query}: {reply:?}");
+        let all = reply.json();
+        assert_eq!(all["unheard"], json!([]), "{all:#}");
+        all["crashes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|crash| crash["id"].as_str().unwrap().to_owned())
+            .collect()
+    };
+    let all = [repair, peer, journal];
+    for (query, wanted) in [
+        ("", &all[..]),
+        ("text=&regex=&kind=&node=", &all[..]),
+        ("kind=panic", &[repair, journal]),
+        ("node=8", &[peer, journal]),
+        ("node=old&kind=panic", &[journal]),
+        ("since=2026-11-02", &[repair, peer]),
+        ("since=2026-11-02&until=2026-11-02", &[peer]),
+        ("until=2026-11-02T23:58Z", &[journal]),
+        // In the reason, the backtrace, the log; its kind.
+        ("text=OUT%20OF", &[journal]),
+        ("text=net::peer::work", &[peer]),
+        ("text=the%20node::repair%20took", &[repair]),
+        ("regex=%5Ewatchdog%24", &[peer]),
+        ("regex=::work%24", &all[..]),
+        (
+            "regex=(journal%7Crepair)%20took%20%5Cd%7B4%7D&kind=panic&node=8",
+            &[journal],
+        ),
+        ("regex=(a*)*(a*)*b%24", &[]),
+        ("text=nothing%20says%20so", &[]),
+    ] {
+        let wanted: Vec<String> = wanted.iter().map(|id| (*id).clone()).collect();
+        assert_eq!(found(query).await, wanted, "{query}");
+    }
+    for (bad, says) in [
+        ("kind=x", "kind"),
+        ("since=x", "since"),
+        ("regex=(", "regex"),
+        ("regex=a%7B99999%7D%7B99999%7D", "regex"),
+        (&format!("text={}", "x".repeat(300)), "text"),
+        ("q=1", "q"),
+    ] {
+        let reply = call(&node.owner(), "GET", &format!("/v1/crashes?{bad}"), &[], "").await;
+        assert_eq!(reply.status, 400, "{bad}");
+        assert!(
+            reply.json()["detail"]
+                .as_str()
+                .unwrap()
+                .contains(&format!("`{says}`")),
+            "{reply:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

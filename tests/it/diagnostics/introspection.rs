@@ -101,7 +101,6 @@ async fn any_node_tells_how_any_other_is_inside() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_other() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let mut nodes = cluster(dir.path(), 3).await;
@@ -169,48 +168,7 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
                 .then(|| reply.json())
         })
         .await;
-        assert_eq!(
-            (&last["node"], &last["name"]),
-            (&2.into(), &"n2".into()),
-            "{last:#}"
-        );
-        let looks = last["figures"].as_array().unwrap();
-        assert!(
-            looks.len() >= 2 && looks.is_sorted_by_key(|look| look["at"].as_str().unwrap()),
-            "{last:#}"
-        );
-        for name in [
-            "memory_bytes",
-            "machine_free_bytes",
-            "open_files",
-            "disk_free_bytes",
-            "tasks",
-            "lag_ms",
-        ] {
-            assert!(
-                looks.iter().all(|look| look[name].as_f64().unwrap() > 0.0),
-                "{name}: {looks:#?}"
-            );
-        }
-        let says = |line: &Value| line["message"] == "serving" && line["node"] == 2;
-        assert!(last["log"].as_array().unwrap().iter().any(says), "{last:#}");
-        let starts = |entry: &Value| entry["kind"] == "node_started" && entry["node"] == 2;
-        assert!(
-            last["timeline"].as_array().unwrap().iter().any(starts),
-            "{last:#}"
-        );
-        assert!(
-            last["why"].is_string() && last["crashes"].is_array(),
-            "{last:#}"
-        );
-        let newest = [
-            looks.last().unwrap()["at"].as_str(),
-            last["log"].as_array().unwrap().last().unwrap()["at"].as_str(),
-        ];
-        assert!(
-            newest.iter().all(|at| *at <= last["heard"].as_str()),
-            "{newest:?} {last:#}"
-        );
+        check_last_minutes(&last);
     }
     let page = eventually("the page shows it", async || {
         let page = sam.page("/members/2/inside").await;
@@ -236,6 +194,51 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
     assert!(
         page.contains("n2 does not answer: ") && page.contains("Configuration in force"),
         "{page}"
+    );
+}
+
+fn check_last_minutes(last: &Value) {
+    assert_eq!(
+        (&last["node"], &last["name"]),
+        (&2.into(), &"n2".into()),
+        "{last:#}"
+    );
+    let looks = last["figures"].as_array().unwrap();
+    assert!(
+        looks.len() >= 2 && looks.is_sorted_by_key(|look| look["at"].as_str().unwrap()),
+        "{last:#}"
+    );
+    for name in [
+        "memory_bytes",
+        "machine_free_bytes",
+        "open_files",
+        "disk_free_bytes",
+        "tasks",
+        "lag_ms",
+    ] {
+        assert!(
+            looks.iter().all(|look| look[name].as_f64().unwrap() > 0.0),
+            "{name}: {looks:#?}"
+        );
+    }
+    let says = |line: &Value| line["message"] == "serving" && line["node"] == 2;
+    assert!(last["log"].as_array().unwrap().iter().any(says), "{last:#}");
+    let starts = |entry: &Value| entry["kind"] == "node_started" && entry["node"] == 2;
+    assert!(
+        last["timeline"].as_array().unwrap().iter().any(starts),
+        "{last:#}"
+    );
+    assert!(
+        last["why"].is_string() && last["crashes"].is_array(),
+        "{last:#}"
+    );
+    let newest = [
+        looks.last().unwrap()["at"].as_str(),
+        last["log"].as_array().unwrap().last().unwrap()["at"].as_str(),
+    ];
+    assert!(
+        newest.iter().all(|at| *at <= last["heard"].as_str()),
+        "{newest:?} {last:#}"
     );
 }
 

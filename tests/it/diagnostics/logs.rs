@@ -359,7 +359,6 @@ fn is_harmless(text: &str) -> bool {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn what_is_foreign_is_shown_as_text_everywhere() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
@@ -388,45 +387,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     let node = Node::start(&data).await;
     let owner = node.owner();
     let escaped: String = EVIL.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    let longest = "A".repeat(1024 * 1024);
-    for (method, path, body) in [
-        ("PUT", format!("/v1/kv/{escaped}/k"), "1".to_owned()),
-        (
-            "PUT",
-            format!("/v1/kv/none/{escaped}%FF%FE"),
-            "1".to_owned(),
-        ),
-        ("GET", format!("/{escaped}"), String::new()),
-        (
-            "PUT",
-            format!("/v1/users/{escaped}"),
-            json!({ "password": EVIL, "scopes": [EVIL] }).to_string(),
-        ),
-        (
-            "POST",
-            "/v1/tokens".to_owned(),
-            json!({ "name": EVIL, "scopes": ["admin"] }).to_string(),
-        ),
-        ("POST", "/v1/tokens".to_owned(), EVIL.to_owned()),
-        ("PUT", "/v1/buckets/b".to_owned(), longest.clone()),
-        (
-            "POST",
-            "/v1/log-level".to_owned(),
-            json!({ "target": EVIL, "level": "info", "for": "1m" }).to_string(),
-        ),
-        ("GET", format!("/v1/logs?regex={escaped}%28"), String::new()),
-        ("GET", format!("/v1/logs?node={escaped}"), String::new()),
-    ] {
-        let reply = call(
-            &owner,
-            method,
-            &path,
-            &[("idempotency-key", "\u{80}\u{ff}"), ("x-evil", "<script>")],
-            body,
-        )
-        .await;
-        assert!((400..500).contains(&reply.status), "{method}: {reply:?}");
-    }
+    send_hostile_requests(&owner, &escaped).await;
     let said = call(&owner, "GET", "/v1/logs?limit=1000", &[], "").await;
     assert!(said.text().contains("forged") && said.text().contains("bytes in all"));
     assert!(is_harmless(said.text()), "JSON escapes what steers");
@@ -481,6 +442,48 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
             .all(|line| Record::parse(line.as_bytes()).is_some()),
         "{file:?}"
     );
+}
+
+async fn send_hostile_requests(owner: &Client, escaped: &str) {
+    let longest = "A".repeat(1024 * 1024);
+    for (method, path, body) in [
+        ("PUT", format!("/v1/kv/{escaped}/k"), "1".to_owned()),
+        (
+            "PUT",
+            format!("/v1/kv/none/{escaped}%FF%FE"),
+            "1".to_owned(),
+        ),
+        ("GET", format!("/{escaped}"), String::new()),
+        (
+            "PUT",
+            format!("/v1/users/{escaped}"),
+            json!({ "password": EVIL, "scopes": [EVIL] }).to_string(),
+        ),
+        (
+            "POST",
+            "/v1/tokens".to_owned(),
+            json!({ "name": EVIL, "scopes": ["admin"] }).to_string(),
+        ),
+        ("POST", "/v1/tokens".to_owned(), EVIL.to_owned()),
+        ("PUT", "/v1/buckets/b".to_owned(), longest.clone()),
+        (
+            "POST",
+            "/v1/log-level".to_owned(),
+            json!({ "target": EVIL, "level": "info", "for": "1m" }).to_string(),
+        ),
+        ("GET", format!("/v1/logs?regex={escaped}%28"), String::new()),
+        ("GET", format!("/v1/logs?node={escaped}"), String::new()),
+    ] {
+        let reply = call(
+            owner,
+            method,
+            &path,
+            &[("idempotency-key", "\u{80}\u{ff}"), ("x-evil", "<script>")],
+            body,
+        )
+        .await;
+        assert!((400..500).contains(&reply.status), "{method}: {reply:?}");
+    }
 }
 
 #[tokio::test]

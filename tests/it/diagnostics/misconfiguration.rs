@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
@@ -100,7 +101,6 @@ async fn devices(url: String, tokens: [String; 2], problems: Vec<Problem>) {
 
 /// Causes the problems at the last machine, and looks at the first. Without problems it looks for
 /// the whole time.
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn are_named(machines: usize, problems: &[Problem]) {
     let dir = tempfile::tempdir().unwrap();
     let site = Site::start(&["relay", "starttls", "10000000"]).await;
@@ -141,32 +141,7 @@ async fn are_named(machines: usize, problems: &[Problem]) {
     ];
     let traffic = tokio::spawn(devices(last.url().await, tokens, problems.to_vec()));
     let began = Instant::now();
-    for problem in problems {
-        match problem {
-            Problem::RemovedToken => {
-                assert_eq!(
-                    ask(&owner, "DELETE", "tokens/meters-north", Value::Null)
-                        .await
-                        .status,
-                    204
-                )
-            }
-            Problem::MisspeltBucket => {}
-            Problem::FailingTask => {
-                let task = json!({ "cron": "0 2 * * *", "call": failing_program().await });
-                assert_eq!(ask(&owner, "PUT", "tasks/nightly", task).await.status, 201);
-                assert_eq!(
-                    ask(&owner, "POST", "tasks/nightly/run", Value::Null)
-                        .await
-                        .status,
-                    200
-                );
-            }
-            Problem::RelayPassword => {
-                std::fs::write(site.path("password"), "changed-at-the-relay").unwrap()
-            }
-        }
-    }
+    cause_problems(&owner, &site, problems).await;
 
     loop {
         let overview = plain(call(&owner, "GET", "/", &[], "").await.text());
@@ -216,6 +191,35 @@ async fn are_named(machines: usize, problems: &[Problem]) {
             .contains(r#"token="meters-north",token_state="removed",bucket="readings""#),
         problems.contains(&Problem::RemovedToken)
     );
+}
+
+async fn cause_problems(owner: &Client, site: &Site, problems: &[Problem]) {
+    for problem in problems {
+        match problem {
+            Problem::RemovedToken => {
+                assert_eq!(
+                    ask(owner, "DELETE", "tokens/meters-north", Value::Null)
+                        .await
+                        .status,
+                    204
+                )
+            }
+            Problem::MisspeltBucket => {}
+            Problem::FailingTask => {
+                let task = json!({ "cron": "0 2 * * *", "call": failing_program().await });
+                assert_eq!(ask(owner, "PUT", "tasks/nightly", task).await.status, 201);
+                assert_eq!(
+                    ask(owner, "POST", "tasks/nightly/run", Value::Null)
+                        .await
+                        .status,
+                    200
+                );
+            }
+            Problem::RelayPassword => {
+                std::fs::write(site.path("password"), "changed-at-the-relay").unwrap()
+            }
+        }
+    }
 }
 
 async fn check_bundle(node: &Node, problems: &[Problem]) {

@@ -334,7 +334,6 @@ async fn strangers_learn_nothing(patient: &Patient) {
     assert_eq!(last, 429);
 }
 
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn pages_tell_why(patient: &Patient) {
     let ann = patient.browser("ann").await;
     let page = ann.page("/").await;
@@ -420,6 +419,10 @@ async fn pages_tell_why(patient: &Patient) {
             .contains("attachment"),
         "{file:?}"
     );
+    check_read_only_user(patient).await;
+}
+
+async fn check_read_only_user(patient: &Patient) {
     // Who only looks may not start it.
     let sam = patient.browser("sam").await;
     let page = sam.page("/").await;

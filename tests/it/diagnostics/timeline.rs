@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -18,7 +19,6 @@ fn is(entry: &Value, kind: &str, node: Option<u64>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_read_on_the_others()
 {
     let mut cluster = Cluster::start(3).await;
@@ -44,26 +44,7 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         (both && told[0] == *root).then(|| all.clone())
     })
     .await;
-    let root = &all["alarms"][0]["alarm"];
-    assert!(
-        root["follow"].as_u64() >= Some(2) && root["node"] == 3 && root["follows_from"].is_null(),
-        "{all:#}"
-    );
-    assert!(
-        root["to_do"]
-            .as_str()
-            .is_some_and(|to_do| to_do.starts_with("Start it again")),
-        "{all:#}"
-    );
-    assert_eq!(
-        all["unanswered"]
-            .as_object()
-            .unwrap()
-            .keys()
-            .collect::<Vec<_>>(),
-        ["3"],
-        "{all:#}"
-    );
+    check_root_alarm(&all);
     let told = eventually("it is in the list with its cause", async || {
         let told = entries(&client, "since=1h").await?;
         let risk = told
@@ -106,16 +87,55 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         (found && cleared("member_down") && cleared("quorum_at_risk")).then_some(told)
     })
     .await;
+    check_cleared_alarm(&told);
+    check_down_and_up_are_logged_once(&client).await;
+    let shown = command(
+        cluster.dir.path(),
+        &["timeline", "--since", "1h", "--url", &cluster.urls()[1]],
+    );
+    let shown = with_token(shown, cluster.token());
+    assert!(
+        shown.code == 0 && shown.out.contains("! quorum_at_risk"),
+        "{shown:?}"
+    );
+    assert!(shown.out.contains("because machine `n3`"), "{shown:?}");
+    a_name_selects_a_machine(&cluster);
+}
+
+fn check_root_alarm(all: &Value) {
+    let root = &all["alarms"][0]["alarm"];
+    assert!(
+        root["follow"].as_u64() >= Some(2) && root["node"] == 3 && root["follows_from"].is_null(),
+        "{all:#}"
+    );
+    assert!(
+        root["to_do"]
+            .as_str()
+            .is_some_and(|to_do| to_do.starts_with("Start it again")),
+        "{all:#}"
+    );
+    assert_eq!(
+        all["unanswered"]
+            .as_object()
+            .unwrap()
+            .keys()
+            .collect::<Vec<_>>(),
+        ["3"],
+        "{all:#}"
+    );
+}
+
+fn check_cleared_alarm(told: &[Value]) {
     let down = told
         .iter()
         .find(|entry| is(entry, "member_down", Some(3)))
         .unwrap();
-    assert_eq!(chain(&told, down), ["member_down", "crash"], "{told:#?}");
+    assert_eq!(chain(told, down), ["member_down", "crash"], "{told:#?}");
     let cleared = told
         .iter()
         .rev()
         .find(|entry| entry["kind"] == "alarm_cleared" && entry["code"] == "member_down");
-    let over = chain(&told, cleared.unwrap());
+    let over = chain(told, cleared.unwrap());
     assert_eq!(
         over[..3],
         ["member_down", "member_up", "node_started"],
@@ -132,8 +152,11 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         "{cleared:#}"
     );
     assert!(raised["ends"].is_null(), "{raised:#}");
+}
+
+async fn check_down_and_up_are_logged_once(client: &Client) {
     let said = eventually("the logs of both others have it", async || {
-        let page = call(&client, "GET", "/v1/logs?text=another%20machine", &[], "")
+        let page = call(client, "GET", "/v1/logs?text=another%20machine", &[], "")
             .await
             .json();
         let lines = page["lines"].as_array()?.iter();
@@ -151,17 +174,6 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         json!([2, "n3", "warn"]),
     ];
     assert_eq!(said, once, "one line for down, one for up");
-    let shown = command(
-        cluster.dir.path(),
-        &["timeline", "--since", "1h", "--url", &cluster.urls()[1]],
-    );
-    let shown = with_token(shown, cluster.token());
-    assert!(
-        shown.code == 0 && shown.out.contains("! quorum_at_risk"),
-        "{shown:?}"
-    );
-    assert!(shown.out.contains("because machine `n3`"), "{shown:?}");
-    a_name_selects_a_machine(&cluster);
 }
 
 fn a_name_selects_a_machine(cluster: &Cluster) {

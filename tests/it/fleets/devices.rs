@@ -70,7 +70,6 @@ fn write_contacts(data: &Path, numbers: Range<u32>, at_s: u32) {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(dir.path()).await;
@@ -114,43 +113,7 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     )
     .await;
 
-    assert_eq!(
-        listed(&owner, "").await,
-        ["Reader active", "here online", "old token_refused"]
-    );
-    assert_eq!(listed(&owner, "search=rEAD").await, ["Reader active"]);
-    assert_eq!(listed(&owner, "only=refused").await, ["old token_refused"]);
-    assert_eq!(
-        listed(&owner, "only=active").await,
-        ["Reader active", "here online"]
-    );
-    assert_eq!(get(&owner, "devices").await["counts"]["active"], 2);
-    assert_eq!(listed(&owner, "only=blocked").await, ["stolen blocked"]);
-    for (query, status) in [
-        ("only=gone", 400),
-        ("within=1m", 400),
-        ("limit=0", 400),
-        ("fleet=other", 404),
-    ] {
-        assert_eq!(
-            ask(&owner, "GET", &format!("devices?{query}"), Value::Null)
-                .await
-                .status,
-            status,
-            "{query}"
-        );
-    }
-    assert_eq!(
-        ask(
-            &node.client("vendor", &["support"]).await,
-            "GET",
-            "devices",
-            Value::Null
-        )
-        .await
-        .status,
-        403
-    );
+    check_list_filters(&node, &owner).await;
 
     node.stop();
     let node = Node::start(dir.path()).await;
@@ -182,6 +145,46 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     eventually("the empty file", async || is_empty().then_some(())).await;
     ask(&owner, "PUT", "fleets/meters", definition(&factory)).await;
     assert_eq!(get(&owner, "devices").await["devices"], json!([]));
+}
+
+async fn check_list_filters(node: &Node, owner: &Client) {
+    assert_eq!(
+        listed(owner, "").await,
+        ["Reader active", "here online", "old token_refused"]
+    );
+    assert_eq!(listed(owner, "search=rEAD").await, ["Reader active"]);
+    assert_eq!(listed(owner, "only=refused").await, ["old token_refused"]);
+    assert_eq!(
+        listed(owner, "only=active").await,
+        ["Reader active", "here online"]
+    );
+    assert_eq!(get(owner, "devices").await["counts"]["active"], 2);
+    assert_eq!(listed(owner, "only=blocked").await, ["stolen blocked"]);
+    for (query, status) in [
+        ("only=gone", 400),
+        ("within=1m", 400),
+        ("limit=0", 400),
+        ("fleet=other", 404),
+    ] {
+        assert_eq!(
+            ask(owner, "GET", &format!("devices?{query}"), Value::Null)
+                .await
+                .status,
+            status,
+            "{query}"
+        );
+    }
+    assert_eq!(
+        ask(
+            &node.client("vendor", &["support"]).await,
+            "GET",
+            "devices",
+            Value::Null
+        )
+        .await
+        .status,
+        403
+    );
 }
 
 #[tokio::test]

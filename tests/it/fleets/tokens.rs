@@ -3,9 +3,11 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ringfort::cli::client::escape;
+use ringfort::features::fleets::jwt::Factory;
 use ringfort::features::fleets::keys;
 use serde_json::{Value, json};
 
@@ -233,37 +235,13 @@ async fn odd_ids_and_equal_idempotency_keys_do_not_join_two_devices() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
     let dir = tempfile::tempdir().unwrap();
     let factory = factory();
     let nodes = cluster(dir.path(), 3).await;
     set_up(&nodes[0], definition(&factory)).await;
     let count = timing::setting("RINGFORT_BLOCKED", 1500);
-    // As Windows saves a list.
-    let text: String = (0..count).map(|n| format!("stolen-{n:012} \r\n")).collect();
-    fs::write(
-        dir.path().join("ids"),
-        format!("\u{feff}{text}\r\n")
-            .encode_utf16()
-            .flat_map(u16::to_le_bytes)
-            .collect::<Vec<_>>(),
-    )
-    .unwrap();
-    assert_eq!(
-        run(
-            &nodes[1],
-            &["fleet", "block", "meters", "--ids", "ids", "--json"]
-        )
-        .json()["blocked"],
-        count
-    );
-    fs::write(dir.path().join("table"), "m1;Berlin\n").unwrap();
-    assert!(
-        run(&nodes[1], &["fleet", "block", "meters", "--ids", "table"])
-            .err
-            .contains("line 1: this looks like a table")
-    );
+    block_ids_from_files(dir.path(), &nodes[1], count);
 
     let mut open = Vec::new();
     for node in &nodes {
@@ -341,7 +319,40 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
         page.text().contains("Unblock") && page.text().contains("m1/now"),
         "{page:?}"
     );
-    for (path, bytes) in unpacked(&nodes[0], json!({ "hide_names": true })).await.1 {
+    check_bundle_hides_names(&nodes[0]).await;
+
+    check_blocks_survive_a_restore(dir.path(), &nodes[0], &factory, count).await;
+}
+
+fn block_ids_from_files(dir: &Path, node: &Node, count: u64) {
+    // As Windows saves a list.
+    let text: String = (0..count).map(|n| format!("stolen-{n:012} \r\n")).collect();
+    fs::write(
+        dir.join("ids"),
+        format!("\u{feff}{text}\r\n")
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>(),
+    )
+    .unwrap();
+    assert_eq!(
+        run(
+            node,
+            &["fleet", "block", "meters", "--ids", "ids", "--json"]
+        )
+        .json()["blocked"],
+        count
+    );
+    fs::write(dir.join("table"), "m1;Berlin\n").unwrap();
+    assert!(
+        run(node, &["fleet", "block", "meters", "--ids", "table"])
+            .err
+            .contains("line 1: this looks like a table")
+    );
+}
+
+async fn check_bundle_hides_names(node: &Node) {
+    for (path, bytes) in unpacked(node, json!({ "hide_names": true })).await.1 {
         let text = String::from_utf8_lossy(&bytes);
         assert_eq!(
             text.lines()
@@ -352,11 +363,11 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
             "{path}"
         );
     }
+}
 
-    let backup = call(&nodes[0].owner(), "GET", "/v1/backup", &[], "")
-        .await
-        .body;
-    let mut fresh = Node::start(&dir.path().join("fresh")).await;
+async fn check_blocks_survive_a_restore(dir: &Path, node: &Node, factory: &Factory, count: u64) {
+    let backup = call(&node.owner(), "GET", "/v1/backup", &[], "").await.body;
+    let mut fresh = Node::start(&dir.join("fresh")).await;
     assert_eq!(
         call(&fresh.owner(), "POST", "/v1/restore", &[], backup)
             .await
@@ -372,11 +383,11 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
             .count() as u64,
         count + 1
     );
-    let m1 = device(&fresh, &factory, "m1").await;
+    let m1 = device(&fresh, factory, "m1").await;
     assert_eq!(
         [
             write(&m1, "m1").await.status,
-            write(&device(&fresh, &factory, "m2").await, "m2")
+            write(&device(&fresh, factory, "m2").await, "m2")
                 .await
                 .status
         ],

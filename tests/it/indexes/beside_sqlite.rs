@@ -3,6 +3,7 @@
 //! and 1,000.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Command;
 
 use futures_util::{StreamExt, stream};
@@ -97,7 +98,6 @@ async fn apply(client: &Client, dice: &mut Dice, rows: &[Row], changes: &mut Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn random_queries_give_what_sqlite_gives() {
     let (every, count) = if std::env::var_os("RINGFORT_TIMED").is_some() {
         (1, 1000)
@@ -162,20 +162,8 @@ async fn random_queries_give_what_sqlite_gives() {
     ready(&first, "airports").await;
 
     let queries: Vec<_> = (0..count).map(|_| dice.query(&rows)).collect();
-    let job = dir.path().join("job.json");
-    std::fs::write(
-        &job,
-        json!({ "csv": csv, "changes": changes, "queries": queries, "most": KEYS_MAX }).to_string(),
-    )
-    .unwrap();
-    let mut oracle = Command::new("python3");
-    oracle
-        .arg(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/it/indexes/oracle.py"
-        ))
-        .arg(job);
-    let expected: Vec<Vec<String>> = serde_json::from_value(ended(oracle).json()).unwrap();
+    let job = json!({ "csv": csv, "changes": changes, "queries": queries, "most": KEYS_MAX });
+    let expected = run_oracle(dir.path(), &job);
     for (number, (query, expected)) in queries.iter().zip(&expected).enumerate() {
         // The first half meets partitions on their way, and the second half lacks a machine.
         if number == count / 2 {
@@ -202,4 +190,18 @@ async fn random_queries_give_what_sqlite_gives() {
         changes.len()
     );
     assert!(hits > 30 * count);
+}
+
+fn run_oracle(dir: &Path, job: &Value) -> Vec<Vec<String>> {
+    let path = dir.join("job.json");
+    std::fs::write(&path, job.to_string()).unwrap();
+
+    let mut oracle = Command::new("python3");
+    oracle
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/it/indexes/oracle.py"
+        ))
+        .arg(path);
+    serde_json::from_value(ended(oracle).json()).unwrap()
 }

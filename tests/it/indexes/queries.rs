@@ -92,7 +92,6 @@ async fn a_list_takes_bounds_a_direction_and_values() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn each_kind_of_bucket_is_found_by_what_was_just_written() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
@@ -137,6 +136,30 @@ async fn each_kind_of_bucket_is_found_by_what_was_just_written() {
     .await;
 
     create(&owner, "lww", "n", "number").await;
+    check_refusals(&owner).await;
+    join_all(["c", "d", "e", "f", "g", "h"].map(|field| create(&owner, "lww", field, "text")))
+        .await;
+    assert_eq!(
+        ask(
+            &owner,
+            "PUT",
+            "buckets/lww/indexes/ninth",
+            json!({ "field": "/i" })
+        )
+        .await
+        .problem()
+        .1,
+        "limit_reached"
+    );
+    assert!(
+        get(&owner, "audit")
+            .await
+            .to_string()
+            .contains("sets index `n` of bucket `lww`: number at “/n”")
+    );
+}
+
+async fn check_refusals(owner: &Client) {
     let refusals = [
         ("GET", "kv/lww?index=none", Value::Null, 404),
         ("GET", "kv/lww?equals=a", Value::Null, 400),
@@ -171,31 +194,11 @@ async fn each_kind_of_bucket_is_found_by_what_was_just_written() {
     ];
     for (method, path, body, status) in refusals {
         assert_eq!(
-            ask(&owner, method, path, body).await.problem().0,
+            ask(owner, method, path, body).await.problem().0,
             status,
             "{path}"
         );
     }
-    join_all(["c", "d", "e", "f", "g", "h"].map(|field| create(&owner, "lww", field, "text")))
-        .await;
-    assert_eq!(
-        ask(
-            &owner,
-            "PUT",
-            "buckets/lww/indexes/ninth",
-            json!({ "field": "/i" })
-        )
-        .await
-        .problem()
-        .1,
-        "limit_reached"
-    );
-    assert!(
-        get(&owner, "audit")
-            .await
-            .to_string()
-            .contains("sets index `n` of bucket `lww`: number at “/n”")
-    );
 }
 
 #[tokio::test]

@@ -24,7 +24,6 @@ async fn get(client: &Client, path: &str) -> Reply {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;
@@ -55,70 +54,7 @@ async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
     );
     assert_eq!(get(&data, path).await.json(), made.json());
 
-    let bad = [
-        (json!({ "knid": "lww" }), "bad_document"),
-        (json!({ "n": "3" }), "bad_document"),
-        (json!({ "n": 300 }), "bad_document"),
-        (json!({ "n": 2.5 }), "bad_document"),
-        (json!({ "class": "vital" }), "bad_document"),
-        (json!({ "n": 0 }), "out_of_range"),
-        (json!({ "n": 10 }), "out_of_range"),
-        (json!({ "r": 0 }), "out_of_range"),
-        (json!({ "w": 4 }), "out_of_range"),
-        (json!({ "ttl": "0s" }), "out_of_range"),
-        (json!({ "ttl": "5" }), "out_of_range"),
-        (json!({ "kind": "other" }), "out_of_range"),
-        (json!({ "kind": "counter" }), "kind_comes_later"),
-        (json!({ "kind": "set" }), "kind_comes_later"),
-        (json!({ "kind": "flag" }), "kind_comes_later"),
-    ];
-    for (document, code) in bad {
-        for path in [path, "/v1/buckets/new"] {
-            let refused = put(&data, path, document.clone()).await;
-            assert_eq!(refused.problem(), (422, code.to_owned()), "{document}");
-            assert!(
-                refused.text().contains("nothing was changed"),
-                "{}",
-                refused.text()
-            );
-        }
-    }
-    assert_eq!(
-        call(&data, "PUT", path, &[], "{").await.problem(),
-        (400, "bad_json".to_owned())
-    );
-    let deep = format!("{{\"kind\":{}{}}}", "[".repeat(70), "]".repeat(70));
-    assert_eq!(
-        call(&data, "PUT", path, &[], deep).await.problem(),
-        (400, "too_deep".to_owned())
-    );
-    assert_eq!(
-        call(&data, "PUT", path, &[], " ".repeat(70_000))
-            .await
-            .problem()
-            .0,
-        413
-    );
-    for name in ["A", "-a", ".a", "a%2Fb", "a%20b", "%C3%A4", &"a".repeat(64)] {
-        assert_eq!(
-            put(&data, &format!("/v1/buckets/{name}"), json!({}))
-                .await
-                .problem()
-                .0,
-            422,
-            "{name}"
-        );
-    }
-    assert_eq!(
-        put(
-            &data,
-            &format!("/v1/buckets/0.a_-{}", "a".repeat(58)),
-            json!({})
-        )
-        .await
-        .status,
-        201
-    );
+    check_bucket_validation(&data, path).await;
 
     let fixed = put(&data, path, json!({ "kind": "siblings" })).await;
     assert_eq!(fixed.problem(), (409, "kind_fixed".to_owned()));
@@ -141,6 +77,73 @@ async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
     let list = get(&node.owner(), "/v1/buckets").await.json();
     assert_eq!(list["buckets"].as_array().unwrap().len(), 2);
     assert_eq!(list["buckets"][1], now);
+}
+
+async fn check_bucket_validation(data: &Client, path: &str) {
+    let bad = [
+        (json!({ "knid": "lww" }), "bad_document"),
+        (json!({ "n": "3" }), "bad_document"),
+        (json!({ "n": 300 }), "bad_document"),
+        (json!({ "n": 2.5 }), "bad_document"),
+        (json!({ "class": "vital" }), "bad_document"),
+        (json!({ "n": 0 }), "out_of_range"),
+        (json!({ "n": 10 }), "out_of_range"),
+        (json!({ "r": 0 }), "out_of_range"),
+        (json!({ "w": 4 }), "out_of_range"),
+        (json!({ "ttl": "0s" }), "out_of_range"),
+        (json!({ "ttl": "5" }), "out_of_range"),
+        (json!({ "kind": "other" }), "out_of_range"),
+        (json!({ "kind": "counter" }), "kind_comes_later"),
+        (json!({ "kind": "set" }), "kind_comes_later"),
+        (json!({ "kind": "flag" }), "kind_comes_later"),
+    ];
+    for (document, code) in bad {
+        for path in [path, "/v1/buckets/new"] {
+            let refused = put(data, path, document.clone()).await;
+            assert_eq!(refused.problem(), (422, code.to_owned()), "{document}");
+            assert!(
+                refused.text().contains("nothing was changed"),
+                "{}",
+                refused.text()
+            );
+        }
+    }
+    assert_eq!(
+        call(data, "PUT", path, &[], "{").await.problem(),
+        (400, "bad_json".to_owned())
+    );
+    let deep = format!("{{\"kind\":{}{}}}", "[".repeat(70), "]".repeat(70));
+    assert_eq!(
+        call(data, "PUT", path, &[], deep).await.problem(),
+        (400, "too_deep".to_owned())
+    );
+    assert_eq!(
+        call(data, "PUT", path, &[], " ".repeat(70_000))
+            .await
+            .problem()
+            .0,
+        413
+    );
+    for name in ["A", "-a", ".a", "a%2Fb", "a%20b", "%C3%A4", &"a".repeat(64)] {
+        assert_eq!(
+            put(data, &format!("/v1/buckets/{name}"), json!({}))
+                .await
+                .problem()
+                .0,
+            422,
+            "{name}"
+        );
+    }
+    assert_eq!(
+        put(
+            data,
+            &format!("/v1/buckets/0.a_-{}", "a".repeat(58)),
+            json!({})
+        )
+        .await
+        .status,
+        201
+    );
 }
 
 #[tokio::test]
@@ -246,7 +249,6 @@ async fn a_token_has_no_number_for_a_name() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_token_opens_what_its_scopes_name_until_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;
@@ -261,24 +263,7 @@ async fn a_token_opens_what_its_scopes_name_until_it_ends() {
         .client("device", &["device:read", "device:write"])
         .await;
     assert_eq!(put(&device, "/v1/kv/b/k", json!(1)).await.status, 200);
-    for path in [
-        "/v1/buckets",
-        "/v1/buckets/b",
-        "/v1/buckets/b/export",
-        "/v1/status",
-        "/v1/tokens",
-        "/v1/users",
-    ] {
-        assert_eq!(
-            get(&device, path).await.problem(),
-            (403, "forbidden".to_owned()),
-            "{path}"
-        );
-    }
-    assert_eq!(
-        put(&device, "/v1/buckets/c", json!({})).await.problem().0,
-        403
-    );
+    check_device_is_forbidden(&device).await;
     let reader = node.client("reader", &["device:read"]).await;
     assert_eq!(
         (
@@ -305,66 +290,9 @@ async fn a_token_opens_what_its_scopes_name_until_it_ends() {
     );
 
     let url = node.url().await;
-    for bad in [
-        None,
-        Some(""),
-        Some("rf_x"),
-        Some("rf_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"),
-    ] {
-        let refused = get(&client(&url, bad), "/v1/kv/b/k").await;
-        assert_eq!(refused.problem(), (401, "unauthorized".to_owned()));
-        assert!(
-            refused
-                .header("www-authenticate")
-                .unwrap()
-                .starts_with("Bearer")
-        );
-    }
-    let nobody = client(&url, None);
-    for header in ["Basic eDp5", "Bearer", "bearer ", "x"] {
-        let refused = call(
-            &nobody,
-            "GET",
-            "/v1/kv/b/k",
-            &[("authorization", header)],
-            "",
-        )
-        .await;
-        assert_eq!(refused.problem().0, 401, "{header}");
-    }
+    check_bad_credentials(&url).await;
 
-    let make =
-        async |document: Value| call(&owner, "POST", "/v1/tokens", &[], document.to_string()).await;
-    let made = make(json!({ "name": "brief", "scopes": ["data", "data"], "ttl": "300ms" })).await;
-    assert_eq!(made.status, 201);
-    let secret = made.json()["token"].as_str().unwrap().to_owned();
-    assert_eq!(made.json()["scopes"], json!(["data"]));
-    let brief = client(&url, Some(&secret));
-    eventually("an expired token is refused", async || {
-        (get(&brief, "/v1/kv/b/k").await.status == 401).then_some(())
-    })
-    .await;
-    for (document, status) in [
-        (json!({ "name": "device", "scopes": ["data"] }), 409),
-        (json!({ "name": "x", "scopes": [] }), 422),
-        (json!({ "name": "x", "scopes": ["root"] }), 422),
-        (json!({ "name": "x" }), 422),
-        (json!({ "name": "", "scopes": ["data"] }), 422),
-        (json!({ "name": "<b>", "scopes": ["data"] }), 422),
-        (json!({ "name": "x", "scopes": ["data"], "ttl": "0s" }), 422),
-        (
-            json!({ "name": "x", "scopes": ["data"], "token": "mine" }),
-            422,
-        ),
-    ] {
-        let refused = make(document.clone()).await;
-        assert_eq!(refused.problem().0, status, "{document}");
-        assert!(
-            refused.text().contains("nothing was changed"),
-            "{}",
-            refused.text()
-        );
-    }
+    let secret = check_token_expiry_and_validation(&owner, &url).await;
 
     let list = get(&owner, "/v1/tokens").await;
     let names: Vec<_> = list.json()["tokens"]
@@ -410,6 +338,95 @@ async fn a_token_opens_what_its_scopes_name_until_it_ends() {
             .unwrap()
             .len(),
         3
+    );
+}
+
+/// Returns the secret of the token that has expired.
+async fn check_token_expiry_and_validation(owner: &Client, url: &str) -> String {
+    let make =
+        async |document: Value| call(owner, "POST", "/v1/tokens", &[], document.to_string()).await;
+    let made = make(json!({ "name": "brief", "scopes": ["data", "data"], "ttl": "300ms" })).await;
+    assert_eq!(made.status, 201);
+    let secret = made.json()["token"].as_str().unwrap().to_owned();
+    assert_eq!(made.json()["scopes"], json!(["data"]));
+    let brief = client(url, Some(&secret));
+    eventually("an expired token is refused", async || {
+        (get(&brief, "/v1/kv/b/k").await.status == 401).then_some(())
+    })
+    .await;
+    for (document, status) in [
+        (json!({ "name": "device", "scopes": ["data"] }), 409),
+        (json!({ "name": "x", "scopes": [] }), 422),
+        (json!({ "name": "x", "scopes": ["root"] }), 422),
+        (json!({ "name": "x" }), 422),
+        (json!({ "name": "", "scopes": ["data"] }), 422),
+        (json!({ "name": "<b>", "scopes": ["data"] }), 422),
+        (json!({ "name": "x", "scopes": ["data"], "ttl": "0s" }), 422),
+        (
+            json!({ "name": "x", "scopes": ["data"], "token": "mine" }),
+            422,
+        ),
+    ] {
+        let refused = make(document.clone()).await;
+        assert_eq!(refused.problem().0, status, "{document}");
+        assert!(
+            refused.text().contains("nothing was changed"),
+            "{}",
+            refused.text()
+        );
+    }
+
+    secret
+}
+
+async fn check_bad_credentials(url: &str) {
+    for bad in [
+        None,
+        Some(""),
+        Some("rf_x"),
+        Some("rf_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"),
+    ] {
+        let refused = get(&client(url, bad), "/v1/kv/b/k").await;
+        assert_eq!(refused.problem(), (401, "unauthorized".to_owned()));
+        assert!(
+            refused
+                .header("www-authenticate")
+                .unwrap()
+                .starts_with("Bearer")
+        );
+    }
+    let nobody = client(url, None);
+    for header in ["Basic eDp5", "Bearer", "bearer ", "x"] {
+        let refused = call(
+            &nobody,
+            "GET",
+            "/v1/kv/b/k",
+            &[("authorization", header)],
+            "",
+        )
+        .await;
+        assert_eq!(refused.problem().0, 401, "{header}");
+    }
+}
+
+async fn check_device_is_forbidden(device: &Client) {
+    for path in [
+        "/v1/buckets",
+        "/v1/buckets/b",
+        "/v1/buckets/b/export",
+        "/v1/status",
+        "/v1/tokens",
+        "/v1/users",
+    ] {
+        assert_eq!(
+            get(device, path).await.problem(),
+            (403, "forbidden".to_owned()),
+            "{path}"
+        );
+    }
+    assert_eq!(
+        put(device, "/v1/buckets/c", json!({})).await.problem().0,
+        403
     );
 }
 

@@ -76,41 +76,12 @@ async fn siblings(client: &Client, path: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_value_comes_back_as_it_was_sent_and_its_receipt_says_where_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = node(&dir).await;
     let me = node.status().await["node"].clone();
 
-    let before = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .unwrap()
-        .as_secs();
-    let receipt = put(
-        &client,
-        "/v1/kv/s/k",
-        &[("content-type", "text/plain; charset=utf-8")],
-        "hello",
-    )
-    .await
-    .json();
-    let fields: Vec<&str> = receipt
-        .as_object()
-        .unwrap()
-        .keys()
-        .map(String::as_str)
-        .collect();
-    assert_eq!(
-        fields,
-        ["acked_by", "at", "context", "outcome", "owners", "synced"]
-    );
-    assert_eq!(receipt["outcome"], "ok");
-    assert_eq!(receipt["acked_by"], json!([me]));
-    assert_eq!(receipt["owners"], json!([me]));
-    assert_eq!(receipt["synced"], true);
-    assert!(
-        receipt["at"].as_str().unwrap() >= ringfort::base::time::rfc3339(before * 1000).as_str()
-    );
+    put_and_check_receipt(&client, &me).await;
 
     let read = get(&client, "/v1/kv/s/k").await;
     assert_eq!((read.status, read.text()), (200, "hello"));
@@ -183,6 +154,38 @@ async fn a_value_comes_back_as_it_was_sent_and_its_receipt_says_where_it_is() {
     assert_eq!(
         get(&client, "/v1/kv/no-such").await.problem(),
         (404, "no_such_bucket".to_owned())
+    );
+}
+
+async fn put_and_check_receipt(client: &Client, me: &Value) {
+    let before = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_secs();
+    let receipt = put(
+        client,
+        "/v1/kv/s/k",
+        &[("content-type", "text/plain; charset=utf-8")],
+        "hello",
+    )
+    .await
+    .json();
+    let fields: Vec<&str> = receipt
+        .as_object()
+        .unwrap()
+        .keys()
+        .map(String::as_str)
+        .collect();
+    assert_eq!(
+        fields,
+        ["acked_by", "at", "context", "outcome", "owners", "synced"]
+    );
+    assert_eq!(receipt["outcome"], "ok");
+    assert_eq!(receipt["acked_by"], json!([me]));
+    assert_eq!(receipt["owners"], json!([me]));
+    assert_eq!(receipt["synced"], true);
+    assert!(
+        receipt["at"].as_str().unwrap() >= ringfort::base::time::rfc3339(before * 1000).as_str()
     );
 }
 

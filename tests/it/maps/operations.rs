@@ -18,7 +18,6 @@ async fn read(client: &Client, key: &str) -> Reply {
     call(client, "GET", &format!("/v1/kv/{key}"), &[], "").await
 }
 
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn what_does_not_fit_changes_nothing([a, b, _]: &[Client; 3]) {
     let before = get(a, "kv/visitors/ann").await;
     assert_eq!(
@@ -83,6 +82,18 @@ async fn what_does_not_fit_changes_nothing([a, b, _]: &[Client; 3]) {
             "{refused:?}"
         );
     }
+    check_other_refusals(a, b).await;
+    assert_eq!(
+        send(b, "visitors/ann", &[("if-match", "*")], json!({}))
+            .await
+            .problem()
+            .1,
+        "condition_on_map"
+    );
+    assert_eq!(get(a, "kv/visitors/ann").await, before);
+}
+
+async fn check_other_refusals(a: &Client, b: &Client) {
     ask(a, "PUT", "buckets/plain", json!({})).await;
     let others = [
         ("PUT", "kv/visitors/ann", json!([1]), "JSON object"),
@@ -127,14 +138,6 @@ async fn what_does_not_fit_changes_nothing([a, b, _]: &[Client; 3]) {
             "{path}: {refused:?}"
         );
     }
-    assert_eq!(
-        send(b, "visitors/ann", &[("if-match", "*")], json!({}))
-            .await
-            .problem()
-            .1,
-        "condition_on_map"
-    );
-    assert_eq!(get(a, "kv/visitors/ann").await, before);
 }
 
 /// Each request is sent twice, the second time through another node.

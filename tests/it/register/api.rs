@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
+use ringfort::cli::client::Client;
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
@@ -305,7 +306,6 @@ async fn refused_states_are_restored_and_discarded_and_operators_hear_of_them() 
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn scopes_and_limited_tokens_reach_only_their_ids() {
     let (_dir, node, admin) = lone_node().await;
     let wish = json!({ "name": "gate", "scopes": ["data"], "only": ["devices/site-7/"] });
@@ -369,33 +369,7 @@ async fn scopes_and_limited_tokens_reach_only_their_ids() {
         column(&get(&limited, "?prefix=site-7/&by=one").await["ids"], "id"),
         json!(["site-7/b"])
     );
-    let first = call(
-        &admin,
-        "GET",
-        "/v1/buckets/devices/refused?limit=1",
-        &[],
-        "",
-    )
-    .await
-    .json();
-    for id in ["a", "b"] {
-        let page = get(
-            &limited,
-            &format!(
-                "/site-7%2F{id}/refused?after={}",
-                first["next"].as_str().unwrap()
-            ),
-        )
-        .await;
-        assert!(
-            page["refused"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .all(|it| it["id"] == format!("site-7/{id}")),
-            "{page}"
-        );
-    }
+    check_cursor_stays_within_id(&admin, &limited).await;
     assert_eq!(
         ask(&limited, "DELETE", &format!("/site-7%2Fa/refused/{own}"))
             .await
@@ -422,6 +396,30 @@ async fn scopes_and_limited_tokens_reach_only_their_ids() {
         403,
         "forbidden",
     );
+}
+
+async fn check_cursor_stays_within_id(admin: &Client, limited: &Client) {
+    let first = call(admin, "GET", "/v1/buckets/devices/refused?limit=1", &[], "")
+        .await
+        .json();
+    for id in ["a", "b"] {
+        let page = get(
+            limited,
+            &format!(
+                "/site-7%2F{id}/refused?after={}",
+                first["next"].as_str().unwrap()
+            ),
+        )
+        .await;
+        assert!(
+            page["refused"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|it| it["id"] == format!("site-7/{id}")),
+            "{page}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -12,7 +12,6 @@ use crate::support::sinks::{self, Shop, create, id, park_one, put, settled, tota
 use crate::support::{self, Reply, call, client, receiver};
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn data_and_secrets_reach_only_who_may_see_them() {
     let shop = Shop::start().await;
     let made = create(
@@ -67,6 +66,26 @@ async fn data_and_secrets_reach_only_who_may_see_them() {
         );
     }
     assert_eq!(get(&shop.client, "sinks/erp").await.get("secret"), None);
+    check_status_by_caller(&callers).await;
+    for action in ["copy", "drop", "resend", "remove"] {
+        let fields = "id=all&from=2020-01-01&accept_loss=yes";
+        assert_eq!(
+            submit(operator, &format!("/sinks/queue/{action}"), fields)
+                .await
+                .status,
+            403,
+            "{action}"
+        );
+    }
+    assert_eq!(
+        submit(operator, "/sinks", "name=x&buckets=orders&to=pull")
+            .await
+            .status,
+        403
+    );
+}
+
+async fn check_status_by_caller(callers: &[Client; 5]) {
     for (method, path, body, expected) in [
         ("GET", "/balance", Value::Null, [403, 403, 200, 200, 200]),
         ("GET", "/parked", Value::Null, [403, 403, 403, 200, 403]),
@@ -104,26 +123,9 @@ async fn data_and_secrets_reach_only_who_may_see_them() {
             );
         }
     }
-    for action in ["copy", "drop", "resend", "remove"] {
-        let fields = "id=all&from=2020-01-01&accept_loss=yes";
-        assert_eq!(
-            submit(operator, &format!("/sinks/queue/{action}"), fields)
-                .await
-                .status,
-            403,
-            "{action}"
-        );
-    }
-    assert_eq!(
-        submit(operator, "/sinks", "name=x&buckets=orders&to=pull")
-            .await
-            .status,
-        403
-    );
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
     let shop = Shop::start().await;
     for (field, value, status, cause) in [
@@ -170,6 +172,20 @@ async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
         sink["waiting"] == 1
     })
     .await;
+    check_refused_operations(&shop).await;
+    assert_eq!(totals(&shop.client, "queue").await[..3], [1, 0, 1]);
+    settled(&shop.client, "erp").await;
+    shop.run("sink rm erp", 0);
+    shop.run("sink rm queue --accept-loss", 0);
+    assert_eq!(
+        ask(&shop.client, "DELETE", "buckets/orders", Value::Null)
+            .await
+            .status,
+        204
+    );
+}
+
+async fn check_refused_operations(shop: &Shop) {
     for (method, path, body, status, cause) in [
         ("GET", "sinks/~site", Value::Null, 404, "no sink"),
         ("GET", "sinks/absent/balance", Value::Null, 404, "absent"),
@@ -230,16 +246,6 @@ async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
             "{method} {path}: {refused:?}"
         );
     }
-    assert_eq!(totals(&shop.client, "queue").await[..3], [1, 0, 1]);
-    settled(&shop.client, "erp").await;
-    shop.run("sink rm erp", 0);
-    shop.run("sink rm queue --accept-loss", 0);
-    assert_eq!(
-        ask(&shop.client, "DELETE", "buckets/orders", Value::Null)
-            .await
-            .status,
-        204
-    );
 }
 
 async fn submit(client: &Client, path: &str, fields: &str) -> Reply {

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -36,26 +37,11 @@ async fn an_invite_ends_with_the_token_that_made_it() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = start_nodes(&dir, ["office", "plant", "third"]).await;
     let [office, plant, third] = nodes.each_ref().map(Node::owner);
-    for (document, why) in [
-        (json!({ "buckets": [] }), "buckets"),
-        (json!({ "buckets": ["~site"] }), "no bucket name"),
-        (json!({ "buckets": ["a"], "ttl": "8d" }), "ttl"),
-        (
-            json!({ "buckets": ["a"], "addresses": ["http://office.example:7480"] }),
-            "https://",
-        ),
-    ] {
-        assert_refused(
-            &ask(&office, "POST", "site/invite", document).await,
-            422,
-            why,
-        );
-    }
+    check_invalid_invites(&office).await;
     let operator = nodes[0].client("operator", &["operate"]).await;
     assert_refused(
         &ask(
@@ -68,22 +54,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         403,
         "data",
     );
-    let far = invite(
-        &office,
-        json!({ "buckets": ["a"], "addresses": ["https://office.example:7480"] }),
-    )
-    .await;
-    assert_refused(
-        &link(&plant, &far, false).await,
-        502,
-        "may_call = [\\\"office.example:7480\\\"]",
-    );
-    let brief = invite(&office, json!({ "buckets": ["a"], "ttl": "1s" })).await;
-    eventually("the end of the invite", async || {
-        get(&office, "site").await["invite"].is_null().then_some(())
-    })
-    .await;
-    assert_refused(&link(&plant, &brief, false).await, 502, "expired");
+    check_unreachable_and_expired_invites(&office, &plant).await;
 
     let line = invite(&office, json!({ "buckets": ["a"] })).await;
     assert_refused(&link(&office, &line, false).await, 422, "other cluster");
@@ -161,6 +132,43 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         409,
         "--accept-loss",
     );
+}
+
+async fn check_unreachable_and_expired_invites(office: &Client, plant: &Client) {
+    let far = invite(
+        office,
+        json!({ "buckets": ["a"], "addresses": ["https://office.example:7480"] }),
+    )
+    .await;
+    assert_refused(
+        &link(plant, &far, false).await,
+        502,
+        "may_call = [\\\"office.example:7480\\\"]",
+    );
+    let brief = invite(office, json!({ "buckets": ["a"], "ttl": "1s" })).await;
+    eventually("the end of the invite", async || {
+        get(office, "site").await["invite"].is_null().then_some(())
+    })
+    .await;
+    assert_refused(&link(plant, &brief, false).await, 502, "expired");
+}
+
+async fn check_invalid_invites(office: &Client) {
+    for (document, why) in [
+        (json!({ "buckets": [] }), "buckets"),
+        (json!({ "buckets": ["~site"] }), "no bucket name"),
+        (json!({ "buckets": ["a"], "ttl": "8d" }), "ttl"),
+        (
+            json!({ "buckets": ["a"], "addresses": ["http://office.example:7480"] }),
+            "https://",
+        ),
+    ] {
+        assert_refused(
+            &ask(office, "POST", "site/invite", document).await,
+            422,
+            why,
+        );
+    }
 }
 
 #[tokio::test]

@@ -74,7 +74,6 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
 }
 
 /// The plant calls the office. `count` keys of each sort are written in both buckets.
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count: usize) {
     let office = offices.last().unwrap();
     let plant = plants.last().unwrap();
@@ -119,39 +118,7 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
         write_many(plant, "both", count, json!("plant")),
         write_many(plant, "revived", count, json!("again"))
     );
-    for site in [office, plant] {
-        eventually("the alarm", async || {
-            has_alarm(site, "site_failing").await.then_some(())
-        })
-        .await;
-        let link = &get(site, "site").await["link"];
-        assert!(
-            link["outgoing"]["waiting"].as_u64().unwrap() >= 6 * count as u64,
-            "{link}"
-        );
-        assert!(
-            link["last_error"].is_string() && link["outgoing"]["oldest"].is_string(),
-            "{link}"
-        );
-    }
-    // Tombstones of an unlinked bucket show that purges have had their chance on both sites.
-    for (site, nodes) in [(office, offices), (plant, plants)] {
-        create(site, "local", "lww").await;
-        write(site, "local", "k", Value::Null).await;
-        assert_eq!(metric_sum(nodes, "ringfort_purged_graves_total").await, 0);
-    }
-    for nodes in [offices, plants] {
-        eventually("a purge", async || {
-            (metric_sum(nodes, "ringfort_purged_graves_total").await >= nodes.len() as u64)
-                .then_some(())
-        })
-        .await;
-    }
-    assert_eq!(
-        metric_sum(&all, "ringfort_purged_graves_total").await,
-        all.len() as u64,
-        "waiting tombstones stay"
-    );
+    check_backlog_while_cut(offices, plants, count).await;
 
     line.set(State::Up);
     let healed = Instant::now();
@@ -199,6 +166,46 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
         "equal sites send no change"
     );
     assert!(!has_alarm(office, "site_failing").await && !has_alarm(plant, "site_failing").await);
+}
+
+async fn check_backlog_while_cut(offices: &[Client], plants: &[Client], count: usize) {
+    let office = offices.last().unwrap();
+    let plant = plants.last().unwrap();
+    let all = [offices, plants].concat();
+
+    for site in [office, plant] {
+        eventually("the alarm", async || {
+            has_alarm(site, "site_failing").await.then_some(())
+        })
+        .await;
+        let link = &get(site, "site").await["link"];
+        assert!(
+            link["outgoing"]["waiting"].as_u64().unwrap() >= 6 * count as u64,
+            "{link}"
+        );
+        assert!(
+            link["last_error"].is_string() && link["outgoing"]["oldest"].is_string(),
+            "{link}"
+        );
+    }
+    // Tombstones of an unlinked bucket show that purges have had their chance on both sites.
+    for (site, nodes) in [(office, offices), (plant, plants)] {
+        create(site, "local", "lww").await;
+        write(site, "local", "k", Value::Null).await;
+        assert_eq!(metric_sum(nodes, "ringfort_purged_graves_total").await, 0);
+    }
+    for nodes in [offices, plants] {
+        eventually("a purge", async || {
+            (metric_sum(nodes, "ringfort_purged_graves_total").await >= nodes.len() as u64)
+                .then_some(())
+        })
+        .await;
+    }
+    assert_eq!(
+        metric_sum(&all, "ringfort_purged_graves_total").await,
+        all.len() as u64,
+        "waiting tombstones stay"
+    );
 }
 
 /// With `RINGFORT_SITE_KEYS=200` each site has three machines, and then loses one.

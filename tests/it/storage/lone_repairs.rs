@@ -71,49 +71,14 @@ async fn lose_control_entry(cluster: &mut Cluster, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
     let mut cluster = Cluster::start(1).await;
     let owner = cluster.owner(0);
-    let buckets = [
-        (
-            "destroyed",
-            json!({ "partition_by": "prefix" }),
-            "PUT",
-            "kv/NAME/a/k",
-        ),
-        ("scans", json!({ "kind": "file" }), "PUT", "files/NAME/k"),
-        ("accounts", json!({ "kind": "strong" }), "PUT", "kv/NAME/k"),
-        ("baskets", json!({ "kind": "siblings" }), "PUT", "kv/NAME/k"),
-        (
-            "wallets",
-            json!({ "kind": "map", "fields": { "cents": "strong" } }),
-            "PUT",
-            "kv/NAME/k",
-        ),
-        (
-            "orders",
-            json!({ "kind": "queue" }),
-            "POST",
-            "queue/NAME?group=k",
-        ),
-    ];
+    let buckets = buckets_of_each_kind();
     let value_of = |name: &str| json!({ "cents": 5, "of": name });
     for (name, definition, method, path) in &buckets {
         cluster.bucket(name, definition.clone()).await;
-        let response = match *name {
-            "wallets" => {
-                ask(
-                    &owner,
-                    "PATCH",
-                    "kv/wallets/k",
-                    json!({ "cents": { "set": 5 } }),
-                )
-                .await
-            }
-            _ => ask(&owner, method, &path.replace("NAME", name), value_of(name)).await,
-        };
-        assert!(response.status < 300, "{response:?}");
+        write_value(&owner, name, method, path, value_of(name)).await;
     }
     ask(
         &owner,
@@ -124,20 +89,7 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
     .await;
 
     // The values so far then outgrow the journal's first segment, and are only in tables.
-    for _ in 0..3 {
-        assert_eq!(
-            call(
-                &owner,
-                "PUT",
-                "/v1/kv/accounts/large",
-                &[],
-                vec![b'p'; 600_000]
-            )
-            .await
-            .status,
-            200
-        );
-    }
+    write_large_values(&owner).await;
     let (held, _) = register::furnish(&owner, "gate").await;
     let state = call(&owner, "GET", "/v1/register/devices/gate/state", &[], "")
         .await
@@ -176,21 +128,9 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
     }
 
     for source in &recovered[buckets.len()..] {
-        let has = async |key| {
-            call(
-                &owner,
-                "GET",
-                &format!("/v1/kv/{source}?prefix={key}"),
-                &[],
-                "",
-            )
-            .await
-            .text()
-            .contains(key)
-        };
-        if has("gate").await {
+        if has_key(&owner, source, "gate").await {
             move_back(source, "devices").await;
-        } else if has("front").await {
+        } else if has_key(&owner, source, "front").await {
             move_back(source, "doors").await;
         }
     }
@@ -223,6 +163,79 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
         get(&owner, "kv/doors/front").await["state"]["rings"] == 1
     })
     .await;
+}
+
+/// The name and definition of each bucket, and the method and path that write to it.
+fn buckets_of_each_kind() -> [(&'static str, Value, &'static str, &'static str); 6] {
+    [
+        (
+            "destroyed",
+            json!({ "partition_by": "prefix" }),
+            "PUT",
+            "kv/NAME/a/k",
+        ),
+        ("scans", json!({ "kind": "file" }), "PUT", "files/NAME/k"),
+        ("accounts", json!({ "kind": "strong" }), "PUT", "kv/NAME/k"),
+        ("baskets", json!({ "kind": "siblings" }), "PUT", "kv/NAME/k"),
+        (
+            "wallets",
+            json!({ "kind": "map", "fields": { "cents": "strong" } }),
+            "PUT",
+            "kv/NAME/k",
+        ),
+        (
+            "orders",
+            json!({ "kind": "queue" }),
+            "POST",
+            "queue/NAME?group=k",
+        ),
+    ]
+}
+
+async fn write_value(owner: &Client, name: &str, method: &str, path: &str, value: Value) {
+    let response = match name {
+        "wallets" => {
+            ask(
+                owner,
+                "PATCH",
+                "kv/wallets/k",
+                json!({ "cents": { "set": 5 } }),
+            )
+            .await
+        }
+        _ => ask(owner, method, &path.replace("NAME", name), value).await,
+    };
+    assert!(response.status < 300, "{response:?}");
+}
+
+async fn write_large_values(owner: &Client) {
+    for _ in 0..3 {
+        assert_eq!(
+            call(
+                owner,
+                "PUT",
+                "/v1/kv/accounts/large",
+                &[],
+                vec![b'p'; 600_000]
+            )
+            .await
+            .status,
+            200
+        );
+    }
+}
+
+async fn has_key(owner: &Client, source: &str, key: &str) -> bool {
+    call(
+        owner,
+        "GET",
+        &format!("/v1/kv/{source}?prefix={key}"),
+        &[],
+        "",
+    )
+    .await
+    .text()
+    .contains(key)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,7 +337,6 @@ async fn a_deleted_control_directory_is_noticed_and_its_copy_has_the_last_settin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn timers_presence_and_backups_go_on_beside_lost_keys() {
     /// So many that the partitions of a lost block have intact keys too.
     const OBJECTS: usize = 1000;
@@ -332,19 +344,7 @@ async fn timers_presence_and_backups_go_on_beside_lost_keys() {
 
     let mut cluster = Cluster::start(1).await;
     let (owner, data) = (cluster.owner(0), cluster.data(0));
-    for version in ["an old tariff", "a new tariff"] {
-        assert!(
-            ask(&owner, "PUT", "documents/tariff", json!(version))
-                .await
-                .status
-                < 300
-        );
-    }
-    cluster.cut(&format!("age={DAY_S}"));
-    until("the archive", async || {
-        position_of("an old tariff", &data.join("journal/000000000001.seg")).is_some()
-    })
-    .await;
+    archive_old_tariff(&cluster, &owner, &data).await;
 
     apply_app(&cluster).await;
     cluster.bucket("orders", json!({})).await;
@@ -429,6 +429,26 @@ async fn timers_presence_and_backups_go_on_beside_lost_keys() {
     });
     let backup = backup.await.body;
 
+    check_restored_tariff(&cluster, backup).await;
+}
+
+async fn archive_old_tariff(cluster: &Cluster, owner: &Client, data: &Path) {
+    for version in ["an old tariff", "a new tariff"] {
+        assert!(
+            ask(owner, "PUT", "documents/tariff", json!(version))
+                .await
+                .status
+                < 300
+        );
+    }
+    cluster.cut(&format!("age={DAY_S}"));
+    until("the archive", async || {
+        position_of("an old tariff", &data.join("journal/000000000001.seg")).is_some()
+    })
+    .await;
+}
+
+async fn check_restored_tariff(cluster: &Cluster, backup: Vec<u8>) {
     let spare = Node::start(&cluster.dir.path().join("spare")).await;
     let restored = call(
         &spare.owner(),

@@ -34,7 +34,6 @@ fn table(path: &Path) -> (Vec<String>, BTreeMap<String, Vec<String>>) {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -112,6 +111,14 @@ async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
         "one line a key, in key order"
     );
 
+    check_repeated_imports(cli, &device, file).await;
+    assert_eq!(
+        get(&device, "/v1/kv/airports/EDDF").await.json()["iata"],
+        rows["EDDF"][1]
+    );
+}
+
+async fn check_repeated_imports(cli: impl Fn(&[&str]) -> Ended, device: &Client, file: &str) {
     for more in [&[][..], &["--resume"]] {
         let again = cli(&[
             &["--json", "import", "airports", file, "--key", "icao"],
@@ -121,10 +128,10 @@ async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
         assert_eq!((again.code, counts(&again.json())), (0, [ROWS, 0, ROWS, 0]));
         assert_eq!(again.json()["bucket_made"], false);
     }
-    let put = call(&device, "PUT", "/v1/kv/airports/EDDF", &[], "changed").await;
+    let put = call(device, "PUT", "/v1/kv/airports/EDDF", &[], "changed").await;
     assert_eq!(put.status, 200);
     assert_eq!(
-        call(&device, "DELETE", "/v1/kv/airports/00AA", &[], "")
+        call(device, "DELETE", "/v1/kv/airports/00AA", &[], "")
             .await
             .status,
         200
@@ -136,17 +143,13 @@ async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
             .contains("28298 rows: 1 stored, 28297 there already"),
         "{resumed:?}"
     );
-    assert_eq!(get(&device, "/v1/kv/airports/EDDF").await.text(), "changed");
+    assert_eq!(get(device, "/v1/kv/airports/EDDF").await.text(), "changed");
     let replaced = cli(&["import", "airports", file, "--key", "icao"]);
     assert!(
         replaced
             .err
             .contains("28298 rows: 1 stored, 28297 there already"),
         "{replaced:?}"
-    );
-    assert_eq!(
-        get(&device, "/v1/kv/airports/EDDF").await.json()["iata"],
-        rows["EDDF"][1]
     );
 }
 

@@ -41,7 +41,6 @@ fn refused(reply: &Reply, statuses: &[u16], what: &str) -> Value {
     document
 }
 
-#[expect(clippy::too_many_lines, reason = "a table")]
 pub async fn hostile_json(bench: &Bench) {
     bench
         .unharmed("hostile json", async |bench| {
@@ -112,6 +111,10 @@ pub async fn hostile_json(bench: &Bench) {
             }
         })
         .await;
+    check_values_keep_nuls_and_depth(bench).await;
+}
+
+async fn check_values_keep_nuls_and_depth(bench: &Bench) {
     // A value is data: its NULs and its depth are its own.
     let value = format!("{}\"\\u0000\"{}", "[".repeat(500), "]".repeat(500));
     let typed = [("content-type", "application/json")];

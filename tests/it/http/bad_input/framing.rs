@@ -6,136 +6,140 @@ use serde_json::Value;
 use crate::support::bad_input::{Answered, Bench};
 use crate::support::call;
 
+/// The name of a case, the end of its request, and the statuses that may refuse it.
+const MALFORMED: &[(&str, &str, &[u16])] = &[
+    (
+        "CL, then TE",
+        "content-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "TE, then CL",
+        "transfer-encoding: chunked\r\ncontent-length: 5\r\n\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "CL twice, equal",
+        "content-length: 5\r\ncontent-length: 5\r\n\r\nhello",
+        &[400],
+    ),
+    (
+        "CL twice, different",
+        "content-length: 5\r\ncontent-length: 6\r\n\r\nhello!",
+        &[400],
+    ),
+    ("CL as a list", "content-length: 5, 5\r\n\r\nhello", &[400]),
+    ("CL with a sign", "content-length: +5\r\n\r\nhello", &[400]),
+    ("CL below zero", "content-length: -5\r\n\r\nhello", &[400]),
+    (
+        "CL in hexadecimal",
+        "content-length: 0x5\r\n\r\nhello",
+        &[400],
+    ),
+    ("CL without a number", "content-length:\r\n\r\n", &[400]),
+    (
+        "CL of 2^64",
+        "content-length: 18446744073709551616\r\n\r\nhello",
+        &[400],
+    ),
+    (
+        "CL of 2^63",
+        "content-length: 9223372036854775808\r\n\r\nhello",
+        &[400, 413],
+    ),
+    (
+        "CL says more than comes",
+        "content-length: 10\r\n\r\nhello",
+        &[400],
+    ),
+    (
+        "TE that is not chunked",
+        "transfer-encoding: identity\r\n\r\nhello",
+        &[400],
+    ),
+    (
+        "TE with another coding",
+        "transfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "TE twice",
+        "transfer-encoding: chunked\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "TE under HTTP/1.0's name",
+        "transfer-encoding : chunked\r\n\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a folded field",
+        "x-a: b\r\n c\r\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a bare line feed",
+        "x-a: b\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a bare carriage return",
+        "x-a: b\rc\r\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a NUL in a field",
+        "x-a: b\0c\r\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a NUL in a name",
+        "x\0a: b\r\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a field without a name",
+        ": b\r\ncontent-length: 0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a chunk ended by a bare line feed",
+        "transfer-encoding: chunked\r\n\r\n5\nhello\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a chunk longer than it says",
+        "transfer-encoding: chunked\r\n\r\n5\r\nhello!\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a chunk of 2^64",
+        "transfer-encoding: chunked\r\n\r\n10000000000000000\r\nhello",
+        &[400],
+    ),
+    (
+        "a chunk below zero",
+        "transfer-encoding: chunked\r\n\r\n-5\r\nhello\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "a chunk without a size",
+        "transfer-encoding: chunked\r\n\r\n;a=b\r\nhello\r\n0\r\n\r\n",
+        &[400],
+    ),
+    (
+        "no last chunk",
+        "transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n",
+        &[400],
+    ),
+];
+
 /// Fields and body of a write that must not happen, and the statuses that would be proper.
-#[expect(clippy::too_many_lines, reason = "a table")]
 fn broken() -> Vec<(&'static str, Vec<u8>, &'static [u16])> {
-    let case = |what, text: &str, statuses| (what, text.as_bytes().to_vec(), statuses);
-    let mut cases = vec![
-        case(
-            "CL, then TE",
-            "content-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
-            &[400][..],
-        ),
-        case(
-            "TE, then CL",
-            "transfer-encoding: chunked\r\ncontent-length: 5\r\n\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "CL twice, equal",
-            "content-length: 5\r\ncontent-length: 5\r\n\r\nhello",
-            &[400],
-        ),
-        case(
-            "CL twice, different",
-            "content-length: 5\r\ncontent-length: 6\r\n\r\nhello!",
-            &[400],
-        ),
-        case("CL as a list", "content-length: 5, 5\r\n\r\nhello", &[400]),
-        case("CL with a sign", "content-length: +5\r\n\r\nhello", &[400]),
-        case("CL below zero", "content-length: -5\r\n\r\nhello", &[400]),
-        case(
-            "CL in hexadecimal",
-            "content-length: 0x5\r\n\r\nhello",
-            &[400],
-        ),
-        case("CL without a number", "content-length:\r\n\r\n", &[400]),
-        case(
-            "CL of 2^64",
-            "content-length: 18446744073709551616\r\n\r\nhello",
-            &[400],
-        ),
-        case(
-            "CL of 2^63",
-            "content-length: 9223372036854775808\r\n\r\nhello",
-            &[400, 413],
-        ),
-        case(
-            "CL says more than comes",
-            "content-length: 10\r\n\r\nhello",
-            &[400],
-        ),
-        case(
-            "TE that is not chunked",
-            "transfer-encoding: identity\r\n\r\nhello",
-            &[400],
-        ),
-        case(
-            "TE with another coding",
-            "transfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "TE twice",
-            "transfer-encoding: chunked\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "TE under HTTP/1.0's name",
-            "transfer-encoding : chunked\r\n\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a folded field",
-            "x-a: b\r\n c\r\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a bare line feed",
-            "x-a: b\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a bare carriage return",
-            "x-a: b\rc\r\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a NUL in a field",
-            "x-a: b\0c\r\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a NUL in a name",
-            "x\0a: b\r\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a field without a name",
-            ": b\r\ncontent-length: 0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a chunk ended by a bare line feed",
-            "transfer-encoding: chunked\r\n\r\n5\nhello\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a chunk longer than it says",
-            "transfer-encoding: chunked\r\n\r\n5\r\nhello!\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a chunk of 2^64",
-            "transfer-encoding: chunked\r\n\r\n10000000000000000\r\nhello",
-            &[400],
-        ),
-        case(
-            "a chunk below zero",
-            "transfer-encoding: chunked\r\n\r\n-5\r\nhello\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "a chunk without a size",
-            "transfer-encoding: chunked\r\n\r\n;a=b\r\nhello\r\n0\r\n\r\n",
-            &[400],
-        ),
-        case(
-            "no last chunk",
-            "transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n",
-            &[400],
-        ),
-    ];
+    let mut cases: Vec<_> = MALFORMED
+        .iter()
+        .map(|&(what, text, statuses)| (what, text.as_bytes().to_vec(), statuses))
+        .collect();
     let tiny: String = (0..101).map(|n| format!("x-{n}: y\r\n")).collect();
     cases.push(("101 fields", format!("{tiny}\r\n").into_bytes(), &[431]));
     let many: String = (0..3000).map(|n| format!("a{n}:\r\n")).collect();
